@@ -13,15 +13,17 @@ UPTIME_TOLERANCE_MS = 2000
 """Tolerance for comparing two services' uptimes, which a scan reads at slightly different moments."""
 HEALTHY_VALUES = (None, "healthy")
 """Health values that count as healthy. None means that the daemon doesn't report its health."""
+MIGRATED = "migrated"
+"""State of a guest that now belongs to another host."""
 
 
 class SeenService(NamedTuple):
-    """A unit, container or daemon at one moment."""
+    """A unit, container, guest or daemon at one moment."""
 
     kind: str
     name: str
     state: str = "running"
-    """The service's state as in `qd services`, except `exited` for an active unit without a process."""
+    """The service's state as in `qd services`, or `exited` (an active unit without a process), or MIGRATED."""
     enabled: bool = True
     since_ms: int | None = None
     health: str | None = None
@@ -40,10 +42,13 @@ class SeenService(NamedTuple):
     aliases: tuple[str, ...] = ()
     dependents: tuple[str, ...] = ()
     """Containers that share this container's network or PID namespace."""
+    guest_id: str | None = None
+    start_delay_ms: int = 0
 
     @property
     def key(self) -> str:
-        return f"{self.kind}:{self.name}"
+        """`KIND:NAME`, or `guest:ID`, because guests can share a name."""
+        return f"{self.kind}:{self.guest_id or self.name}"
 
     @property
     def is_healthy(self) -> bool:
@@ -89,7 +94,10 @@ def find_unmet(
     unmet = []
     for expectation in expected:
         kind, _, name = expectation.key.partition(":")
-        service = services.get(expectation.key) or SeenService(kind, name, "stopped")
+        label = f"guest {name}" if kind == "guest" else name
+        service = services.get(expectation.key) or SeenService(kind, label, "stopped")
+        if service.state == MIGRATED:
+            continue
         condition = _compare(expectation, service, timing)
         if condition is not None:
             unmet.append(condition)

@@ -114,6 +114,7 @@ class HealthGate:
         """
         # Manually started services, which a reboot won't start again.
         state.by_hand = sorted(service.name for service in seen if service.by_hand)
+        state.start_delays_ms = sum(service.start_delay_ms for service in seen if service.enabled)
         _record_services(state, active, lifetimes)
         if state.failed_turn is not None:
             add_failed_baseline(state, state.failed_turn, seen)
@@ -315,7 +316,7 @@ def _record_services(
         if service.by_hand:
             state.not_at_boot.append(service.key)
         is_healthy = service.health_check is None or service.health_check.status == "healthy"
-        if service.kind == "container" and is_healthy:
+        if service.kind in ("container", "guest") and is_healthy:
             state.healthy.append(service.key)
 
 
@@ -330,7 +331,7 @@ def _namespace_owners(active: Sequence[SeenService]) -> dict[str, str]:
 
 
 def _lifetime(service: SeenService, unit_lifetimes: Mapping[str, Lifetime]) -> Lifetime:
-    if service.kind == "container":
+    if service.kind != "unit":
         return "may_exit" if service.may_exit else "long_running"
     lifetime = unit_lifetimes[service.name]
     if lifetime == "ad_hoc":

@@ -583,7 +583,7 @@ class HostTurn:
         healthy."""
         state = self.state
         health = self._health
-        timeout_s = self._check_s(job)
+        timeout_s = self._check_s(job) + state.start_delays_ms / 1000
         await self._wait(self._missing_mesh, CHECK_S)
         await self._wait(lambda: self._unmet_locally(job), timeout_s)
         if self._is_drained:

@@ -170,11 +170,11 @@ async def _repeats(manager: SystemdConnection, timer: str) -> bool:
 
 
 def _cron_jobs(processes: Processes, names: Mapping[int, str]) -> list[Process]:
-    """Returns the top process of each running `cron`, `anacron` or `at` job, except for those in containers."""
+    """Returns the top process of each running `cron`, `anacron` or `at` job, except for those in containers or guests."""
     jobs = []
     for process in processes.values():
         is_job = names.get(process.parent) in SCHEDULERS and names[process.pid] not in SCHEDULERS
-        if not is_job or process.container is not None:
+        if not is_job or process.container or process.guest:
             continue
         # A job that has put a daemon into the background leaves a zombie, and a mailer that waits for more output.
         is_zombie = process.private + process.shared == 0

@@ -17,11 +17,11 @@ from agent.host.services.failing import STABLE_RUN_MS
 from agent.host.services.host_services import HostServices
 from agent.host.services.listening_ports import ListeningPorts, Ports
 from agent.host.services.process_table import Process, process_tree, scan_processes
-from agent.host.services.service import EXITED, USER_SEPARATOR, FoundService, Service
+from agent.host.services.service import EXITED, USER_SEPARATOR, FoundService, HealthCheck, Service
 from agent.host.services.systemd.systemd_dbus import open_systemd
 from agent.host.services.systemd.unit_lifetime import Lifetime, is_idle, read_lifetime
 from agent.host.services.systemd.user_units import USER_SOURCE, find_named_buses
-from agent.jobs.gate_conditions import SeenService, UnmetCondition, has_settled
+from agent.jobs.gate_conditions import MIGRATED, SeenService, UnmetCondition, has_settled
 from agent.process.masking import Source, mask
 from agent.process.system.cause_line import LINES_READ, cause_line
 from discovery.error_log import log_and_ignore
@@ -49,11 +49,15 @@ async def scan_services(host: HostServices, baseline: Collection[str] = ()) -> S
     report = await host.observe(every=True, usage=False, wait_s=READ_TIMEOUT_S)
     report = _without_unreadable_users(report, baseline)
     ports = await asyncio.to_thread(_read_ports, report.rows)
+    # A guest stands for its own unit, which stops when the guest migrates.
+    guest_units = {f"unit:{row.guest_unit}" for row in report.rows if row.guest_unit}
     services = [
         _to_seen_service(row, ports.get(_key(row), NO_PORTS), host.is_ignored(row))
         for row in report.rows
-        if not row.wanted_as
+        if not row.wanted_as and _key(row) not in guest_units
     ]
+    if any(key.startswith("guest:") for key in baseline):
+        services += [SeenService("guest", guest_id, MIGRATED) for guest_id in host.moved_guests()]
     unread = [
         UnmetCondition(each.source, f"not read ({each.reason})")
         for each in report.unread
@@ -145,7 +149,7 @@ async def read_recent_log(host: HostServices, key: str) -> list[str]:
 def _key(row: Service) -> str:
     if row.wanted_as:
         return f"daemon:{row.wanted_as}"
-    return f"{row.kind}:{row.name}"
+    return f"{row.kind}:{row.id}"
 
 
 def _has_exited(row: Service) -> bool:
@@ -156,6 +160,7 @@ def _has_exited(row: Service) -> bool:
 def _to_seen_service(row: Service, ports: Ports, is_ignored: bool) -> SeenService:
     is_crash_looping = row.failing and row.health != "unhealthy"
     has_just_started = not has_settled(row.since_ms, STABLE_RUN_MS, None)
+    is_paused_guest = row.kind == "guest" and row.health == "degraded"
     return SeenService(
         kind=row.kind,
         name=row.name,
@@ -170,9 +175,11 @@ def _to_seen_service(row: Service, ports: Ports, is_ignored: bool) -> SeenServic
         is_unsteady=bool(row.restarts) and (is_crash_looping or has_just_started),
         is_ignored=is_ignored,
         may_exit=row.may_exit,
-        health_check=row.health_check,
+        health_check=HealthCheck("paused") if is_paused_guest else row.health_check,
         aliases=row.aliases,
         dependents=row.dependents,
+        guest_id=row.guest_id,
+        start_delay_ms=row.start_delay_ms,
     )
 
 
@@ -183,6 +190,8 @@ def _read_ports(rows: Sequence[Service]) -> dict[str, Ports]:
     ports = {}
     # An adopted service has the key of its daemon. It comes last, so that its ports replace the daemon's.
     for row in sorted(rows, key=lambda row: bool(row.wanted_as)):
+        if row.kind == "guest":
+            continue  # the ports of a VM's process belong to its console, and change with each start
         main = _main_process(row, processes)
         # The agent's own unit also contains the daemons, whose ports may move to other hosts.
         if main is not None and main.pid != os.getpid():

@@ -31,7 +31,7 @@ class TurnState(msgspec.Struct, kw_only=True):
     """Number of times that an operator has retried the job on this host."""
     stage: Stage = "begin"
     services: list[str] | None = None
-    """Units and containers that ran before the job, as `KIND:NAME`. None until this baseline is recorded."""
+    """Services that ran before the job, as `KIND:NAME` or `guest:ID`. None until this baseline is recorded."""
     daemons: dict[str, int] = {}
     """For each daemon that ran here before the job, the number of healthy copies on nodes outside this host's
     batch."""
@@ -50,7 +50,9 @@ class TurnState(msgspec.Struct, kw_only=True):
     enabled: list[str] = []
     """Entries of `services` that were enabled."""
     healthy: list[str] = []
-    """Containers in `services` that were healthy or had no health check."""
+    """Containers in `services` that were healthy or had no health check, and guests that weren't paused."""
+    start_delays_ms: int = 0
+    """Sum of the pauses that the hypervisors make between the starts of their guests."""
     namespace_owners: dict[str, str] = {}
     """For each container that shared the namespace of another, the name of that other container."""
     support_units: list[str] = []
@@ -121,6 +123,7 @@ class TurnState(msgspec.Struct, kw_only=True):
             not_at_boot=self.not_at_boot,
             enabled=self.enabled,
             healthy=self.healthy,
+            start_delays_ms=self.start_delays_ms,
             namespace_owners=self.namespace_owners,
             support_units=self.support_units,
             baseline_boot=self.baseline_boot,

@@ -136,6 +136,7 @@ class FakeHost:
         self.daemons = []
         self.overlapping = []
         self.planned = {}
+        self.health = FakeHealth(self)
 
         # What a test observes.
         self.log = []
@@ -205,7 +206,7 @@ class FakeHost:
             fanout,
             engine,
             mesh.chains,
-            lambda: FakeHealth(self),
+            lambda: self.health,
             mesh.name_of,
         )
         with self.as_current():

@@ -26,6 +26,11 @@ from tui.ops.scope import Scope
 WEB, DB = "a1" * 8, "d1" * 8
 ONLY_COPY = "no other node has a copy of notes"
 NOT_ENABLED = "web: running but not enabled, so gone after a reboot: shop.service"
+REBOOT_EFFECTS = [
+    "web: guests that go down with a reboot: builder",
+    "web: guests without autostart, which won't start again: builder",
+    NOT_ENABLED,
+]
 FAILED_PATCH = "the last patch job failed, and this one may harm more hosts: nginx is down"
 LAST_GATEWAY = "the last gateway of alpha"
 OTHER_KINDS = "hosts of other kinds are left out: db (gateway); `all` selects every host"
@@ -68,8 +73,10 @@ CASES = [
         effect="notes (1 held now)",
         keys=["space", "enter"],
     ),
-    Case("reboot", "reboot web", ON_WEB, [NOT_ENABLED]),
-    Case("patch", "patch kind:compute", "fleet kind:compute", [FAILED_PATCH, NOT_ENABLED, OTHER_KINDS], 2),
+    Case("reboot", "reboot web", ON_WEB, REBOOT_EFFECTS),
+    Case(
+        "patch", "patch kind:compute", "fleet kind:compute", [FAILED_PATCH, *REBOOT_EFFECTS, OTHER_KINDS], 2
+    ),
     Case(
         "run", "run db web -- true", ON_BOTH, effect="as the agent's user", count=2, keys=["=true", "enter"]
     ),
@@ -116,7 +123,8 @@ def mesh(home):
                 "kind": "unit",
                 "state": "running",
                 "by_hand": True,
-            }
+            },
+            {"node": "web", "node_id": WEB, "name": "builder", "kind": "guest", "state": "running"},
         ],
         "jobs": [
             {

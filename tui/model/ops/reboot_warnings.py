@@ -1,8 +1,9 @@
-"""Warns about services and guests whose recovery a job doesn't verify after it reboots a host. Pure."""
+"""Warns about the services and guests that a job's reboot of a host stops. Pure."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Collection, Sequence
 
 from agent.core.lists.services import ListedService
 from agent.core.noisy_units import matches_any
@@ -10,37 +11,64 @@ from agent.core.noisy_units import matches_any
 GUEST_MANAGERS = {
     "Proxmox": ("pve-guests", "pvedaemon"),
     "libvirt": ("libvirtd", "virtqemud", "libvirt-guests"),
-    "LXC": ("lxc", "lxd", "snap.lxd.daemon"),
+    "LXC": ("lxc",),
+    "LXD": ("lxd", "snap.lxd.daemon"),
     "Incus": ("incus",),
     "Xen": ("xendomains",),
 }
 """Units which show that a host runs guests, by product."""
+GUEST_ENGINES = frozenset({"proxmox", "libvirt", "lxc"})
+"""Products whose guests an agent lists since 0.7.0."""
 GUEST_UNITS = ("pve-container@*",)
 """Units of single guests. Their manager decides whether they start at boot, so they never appear as enabled."""
 CEPH_UNITS = ("ceph-osd@*", "ceph-*@osd.*")
 
 
-def reboot_warnings(services: Sequence[ListedService]) -> list[str]:
-    """Returns warnings about a host's services that may still be down when a job has finished rebooting it.
+def reboot_warnings(services: Sequence[ListedService], listed_engines: Collection[str] = ()) -> list[str]:
+    """Returns warnings about the guests that a host's reboot stops, and the services that may stay down afterwards.
 
-    These are services that don't start at boot, guests of a manager such as Proxmox, and Ceph.
+    `listed_engines` are those of GUEST_ENGINES whose guests, if the host has any, are among `services`.
     """
-    warnings = []
+    warnings = _guest_warnings([service for service in services if service.kind == "guest"])
     # A service that was started by hand stays down, unless the spec (`wanted_as`) or a guest manager starts it.
     lost = [
         service.name
         for service in services
-        if service.by_hand and not service.wanted_as and not matches_any(service.name, GUEST_UNITS)
+        if service.by_hand and not service.wanted_as and not _is_guest(service)
     ]
     if lost:
         warnings.append(f"running but not enabled, so gone after a reboot: {', '.join(lost)}")
     units = [service.name for service in services if service.kind == "unit" and service.state == "running"]
     for product, patterns in GUEST_MANAGERS.items():
-        if any(matches_any(unit, patterns) for unit in units):
+        if product.lower() not in listed_engines and any(matches_any(unit, patterns) for unit in units):
             warnings.append(
                 f"the job doesn't wait for {product} guests after a reboot; add a check for each that matters"
             )
             break  # Proxmox also runs LXC's unit
     if any(matches_any(unit, CEPH_UNITS) for unit in units):
         warnings.append("the job doesn't wait for Ceph to recover; allow time for it with --settle")
+    return warnings
+
+
+def _is_guest(service: ListedService) -> bool:
+    return service.kind == "guest" or matches_any(service.name, GUEST_UNITS)
+
+
+def _guest_warnings(guests: Sequence[ListedService]) -> list[str]:
+    name_counts = Counter(guest.name for guest in guests)
+    going_down = []
+    staying_down = []
+    for guest in guests:
+        if guest.state in ("stopped", "failed"):
+            continue
+        label = guest.name if name_counts[guest.name] == 1 else f"{guest.name} ({guest.guest_id})"
+        going_down.append(label)
+        if not guest.enabled:
+            staying_down.append(label)
+
+    warnings = []
+    if going_down:
+        warnings.append(f"guests that go down with a reboot: {', '.join(going_down)}")
+    if staying_down:
+        warnings.append(f"guests without autostart, which won't start again: {', '.join(staying_down)}")
     return warnings

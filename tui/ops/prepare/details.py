@@ -26,8 +26,9 @@ from agent.views.chains import Chains
 from agent.views.daemons import Daemons
 from agent.views.node_row import NodeRow
 from discovery.errors import QuarterdeckError, Refused
+from discovery.levels import GUESTS, supports
 from tui.model.host_page.replica_sections import held_chains
-from tui.model.ops.reboot_warnings import reboot_warnings
+from tui.model.ops.reboot_warnings import GUEST_ENGINES, reboot_warnings
 from tui.model.ops.service_ref import is_daemon
 from tui.ops.prepare.operations import (
     Details,
@@ -184,13 +185,15 @@ class _DetailReader:
         self.details.image_plans[host.id] = plan
 
     async def _read_reboot_effects(self, hosts: Sequence[NodeRow]) -> None:
-        """Warns about services that the job's health check doesn't wait for after a reboot, such as disabled units."""
+        """Warns about the guests that a reboot stops, and about services that won't start again, such as disabled units."""
         query = Query(mesh=hosts[0].mesh, nodes=tuple(host.id for host in hosts), all=True)
         listing = await self._client_of(hosts[0].id).fetch(SERVICES, query)
         services = SERVICES.parse(listing.rows)
         incomplete = {*listing.missing.names, *(each.node for each in listing.unread if not each.is_absent)}
         for host in hosts:
-            warnings = reboot_warnings([service for service in services if service.node_id == host.id])
+            unread = {each.source for each in listing.unread if each.node == host.name}
+            listed_engines = GUEST_ENGINES - unread if supports(host.data, GUESTS) else ()
+            warnings = reboot_warnings([each for each in services if each.node_id == host.id], listed_engines)
             if host.name in incomplete:
                 warnings.insert(
                     0, f"can't determine which services are not enabled; see `qd services {host.name}`"
