@@ -13,6 +13,7 @@ from tests.drills.drill import Action
 from tests.drills.lab import HOSTS, Lab
 from tests.hosts.downloads import debian_template, run
 from tests.hosts.engines import DOCKER_SETTINGS, IMAGE, PODMAN_SETTINGS, PODMAN_STORAGE
+from tests.hosts.hypervisors import create_container, install_hypervisors
 from tests.hosts.nspawn_hosts import NspawnHost
 from tests.hosts.patch_lab import WINDOW, shop
 from tests.hosts.receivers import MAIL_LOGIN
@@ -244,6 +245,12 @@ def container(name: str, options: str, script: str = APP) -> Action:
         f"{name} run -d --name app --network none -v /srv/app:/srv/app {options} box /bin/sh -c '{script}'"
     )
     return engine(name), start, shown("services app", "running")
+
+
+def lxc_guest(lab: Lab) -> None:
+    """Installs LXC, and starts the container `mail`, which also starts at boot."""
+    install_hypervisors(lab.network["web-3"])
+    create_container(lab.network["web-3"], "mail")
 
 
 def swarm_service(script: str = APP) -> Action:

@@ -154,6 +154,9 @@ SERVICES = [
     Drill("swarm-crash-loop", prepare=s.swarm_service(), do=s.LOSE_DATABASE, cure=s.RESTORE_DATABASE, lasts_s=90,
           rings=service_failed("app.1", "exit (2), no database", CRASH_S + 30),  # three tasks, 10 s apart
           verify=shown("logs web-3/app.1", "no database")),
+    Drill("guest-killed", prepare=(s.lxc_guest, shown("services kind:guest", "running")),
+          do="kill -9 $(lxc-info -pH mail)", cure=qd("start web-3/mail"),
+          rings=service_failed("mail", "stopped without a request", 2 * LIST_S)),
     Drill("dbus-hangs", do=freeze("dbus"), cure=thaw("dbus"),
           rings=not_watched("systemd, web-3", "answer", ASK_SYSTEMD_S + UNWATCHED_S)),
 ]

@@ -41,8 +41,6 @@ GRAPH_LINES = 6
 """Height of a graph, including its title and axis."""
 GRAPH_SAMPLES_MIN = 6
 """Minimum number of samples for drawing a graph."""
-_LIST_TITLES = {"services": "units and containers"}
-"""Section titles that differ from the name of their list."""
 
 
 def node_head(
@@ -224,7 +222,7 @@ def _list_sections(
     healthy: dict[str, list[Line]] = {}
     for name, lines in tables.items():
         group = with_problems if problems.get(name) else healthy
-        group[_LIST_TITLES.get(name, name)] = lines
+        group[name] = lines
 
     # A list without a table of its own shows only its problems.
     for name, list_problems in problems.items():

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from agent.core.api.node_page import LastSeen, NodePage
 from agent.core.formatting import finite_number, mappings
 from agent.core.lists import LISTS, WATCHED
+from agent.core.lists.daemons import HOST_KINDS
 from agent.core.lists.listing import Listing
 from agent.core.lists.services import with_services
 from agent.views.checks import CheckRow
@@ -99,7 +100,7 @@ class HostReport:
             joined = with_services(daemons, [dict(row) for row in listed])
             services: list[DaemonRow] = []
             for row in joined.rows:
-                source = self.sources["services" if row.get("kind") in ("unit", "container") else PAGE]
+                source = self.sources["services" if row.get("kind") in HOST_KINDS else PAGE]
                 services += Daemons.read([row if is_online else as_last_known(row)], source.received or 0.0)
             self._services[is_online] = sorted(
                 services, key=lambda service: (service.last_state != "failed", daemon_key(service))

@@ -84,12 +84,12 @@ def test_page_has_what_is_in_trouble_before_the_plots_and_what_is_well_after_the
         units = [unit("nginx.service", service), unit("systemd-journald.service", "running")]
         lines = page({"disks": [{"mount": "/srv", "state": disk}], "services": units, "course": course})
         assert not any("journald" in line for line in lines)
-        titles = ("disks", "units and containers", "vitals", "more plots")
+        titles = ("disks", "services", "vitals", "more plots")
         return [title for _, title in sorted(zip(places(lines, *titles), titles, strict=True))]
 
-    assert order("ok", "running") == ["vitals", "disks", "units and containers", "more plots"]
-    assert order("full", "running") == ["disks", "vitals", "units and containers", "more plots"]
-    assert order("ok", "failed") == ["units and containers", "vitals", "disks", "more plots"]
+    assert order("ok", "running") == ["vitals", "disks", "services", "more plots"]
+    assert order("full", "running") == ["disks", "vitals", "services", "more plots"]
+    assert order("ok", "failed") == ["services", "vitals", "disks", "more plots"]
 
 
 def test_page_begins_with_what_changed_before_the_trouble() -> None:
