@@ -96,10 +96,12 @@ class Installation:
             return ""
         if self.find("state/*/*/unconfirmed/*/change.json"):
             return "a change there awaits `qd confirm`; confirm it, or wait for its rollback"
-        with self.as_owner():
-            turns = [read_json(path, dict) for path in self.find("state/*/*/jobs/*/round.json")]
-        if any(isinstance(turn, dict) and turn.get("result") is None for turn in turns):
-            return "a job is running there; wait for its end, see `qd jobs`"
+        for path in self.find("state/*/*/jobs/*/round.json"):
+            with self.as_owner():
+                turn = read_json(path, dict)
+            if isinstance(turn, dict) and turn.get("stage") not in ("done", "failed"):
+                # A job that failed on a full disk couldn't record its end.
+                return f"a job is running there; wait for it, or delete {path} if `qd jobs` shows that it has ended"
         return ""
 
     def wanted_drop_in(self) -> str:

@@ -247,7 +247,8 @@ class MeshMembership:
         """Returns the names of the hosts behind NAT, and flags them in the local host list. Empty if not connected."""
         rows = []
         with log_and_ignore(logger, "listing the nodes", QuarterdeckError):
-            rows = [] if self._client is None else await self._client.nodes(self.mesh)
+            client = self._open_client()
+            rows = [] if client is None else await client.nodes(self.mesh)
         names = sorted(row.name for row in rows if row.is_host and row.behind_nat)
         for host in self.stored_hosts():
             if host.name in names and not host.behind_nat:

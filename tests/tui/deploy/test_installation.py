@@ -57,6 +57,7 @@ def test_row_counts_only_running_peers(install: Any, run: Mock) -> None:
         "fresh": False,
         "tags": {},
         "max_role": "view",
+        "read_only": True,
     }
     peers = [
         {"id": state, "name": state, "state": state}
