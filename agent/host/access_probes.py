@@ -113,7 +113,10 @@ def _kernel_log_problem() -> str:
     try:
         os.close(os.open(KMSG, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC))
     except OSError:
-        return f"disk I/O errors go unnoticed, and out-of-memory kills name no process; {needs_root()}"
+        return (
+            "I/O errors, and file systems that they stop, can go unnoticed, "
+            f"and out-of-memory kills name no process; {needs_root()}"
+        )
     return ""
 
 

@@ -108,6 +108,11 @@ def guest_packages() -> Path:
     return _packages("guests", GUEST_PACKAGES)
 
 
+def acl_packages() -> Path:
+    """Returns a folder with the .deb files that a host lacks to run `setfacl`."""
+    return _packages("acl", ("acl",))
+
+
 def venv_packages() -> Path:
     """Returns a folder with the .deb files that a host lacks to make a virtual environment with pip."""
     return _packages("venv", ("python3-venv",))

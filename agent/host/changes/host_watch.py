@@ -374,7 +374,7 @@ class HostWatch:
         private_folders = self.private_folders()
         if last.uid != os.geteuid() or not set(last.private_folders).issubset(private_folders):
             logger.debug("the agent's access has changed, skipping files that are older than the last scan")
-            changes = [change for change in changes if change.at_ms >= last.seen_ms]
+            changes = [change for change in changes if change.at_ms > last.seen_ms]
         last.uid = os.geteuid()
         last.private_folders = private_folders
         return changes

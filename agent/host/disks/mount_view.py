@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from agent.host.disks.file_systems import FileSystem, file_systems, is_mounted_read_only
-from agent.process.system.mounts import Mount, host_mounts, parse_mounts
+from agent.process.system.mounts import PRIVATE_TMP, Mount, host_mounts, parse_mounts
 
 
 class MountView(NamedTuple):
@@ -39,12 +39,11 @@ def compare_tables(
     own_mounts = host_mounts(own_table)
     visible = file_systems(own_table, ignored, zfs_pools)
     mount_points = frozenset(mount.path for mount in own_mounts)
-    if not init_text:
-        return MountView(visible, (), mount_points)
     if init_text == own_text:
         return MountView(visible, (), mount_points, _mounts_of_read_only(own_mounts, own_table))
 
-    init_table = parse_mounts(init_text)
+    # Without the table of process 1, the agent's own table still has the mounts that `PrivateTmp=` covers.
+    init_table = parse_mounts(init_text) or [mount for mount in own_table if PRIVATE_TMP not in mount.root]
     own_numbers = {mount.number for mount in own_mounts}
     hidden = [
         file_system
@@ -55,7 +54,8 @@ def compare_tables(
     hidden_paths = {file_system.path for file_system in hidden}
     visible = [each for each in visible if not (each.path in hidden_paths and each.mounts[0].is_read_only)]
     mount_points |= {mount.path for mount in host_mounts(init_table)}
-    return MountView(visible, hidden, mount_points, _mounts_of_read_only(own_mounts, init_table))
+    init_mounts = _mounts_of_read_only(own_mounts, init_table) if init_text else None
+    return MountView(visible, hidden, mount_points, init_mounts)
 
 
 def _mounts_of_read_only(own_mounts: Sequence[Mount], init_table: Sequence[Mount]) -> dict[str, list[Mount]]:

@@ -22,6 +22,7 @@ from agent.host.services.service import FoundService, Service, is_only_noted
 from agent.host.services.systemd.systemd_dbus import runtime_folder
 from agent.host.services.systemd.systemd_services import NO_SYSTEMD
 from agent.host.services.systemd.unit_crashes import units_changed_ns
+from agent.host.sysfs import sorted_glob
 from agent.process.event_log import wall_ms
 from agent.process.system.path_calls import call_on_path
 from agent.process.ticker import tick
@@ -153,7 +154,7 @@ class FailedServices:
         unread = self._host_services.unread(None)
         if not self.is_reporter():
             return []
-        # A manager that doesn't exist on this host is not a gap.
+        # A manager that doesn't exist on this host is not a gap. `AccessWatch` reports one that should exist.
         absence_reasons = (NO_SYSTEMD, "DOCKER_HOST is")
         gaps = [each for each in unread if not (each.is_absent and each.reason.startswith(absence_reasons))]
         return [*gaps, *unread_if_stuck("services", self._checked_at, STUCK_S)]
@@ -257,17 +258,20 @@ def _containers_changed_ns() -> int | None:
     Returns None if the host has another engine, which must be polled. Polling Podman is avoided, because each request
     starts its service and adds lines to the journal.
     """
-    if any("podman" not in str(path) for path in find_engines(explain_missing=False).found):
+    sockets = find_engines(explain_missing=False).found
+    if any("podman" not in str(path) for path in sockets):
         return None
     if os.geteuid() == 0:
         exits = Path("/run/libpod/exits")
         containers = Path("/run/containers/storage")
+    elif not all(path.is_relative_to(runtime_folder()) for path in sockets):
+        return None  # The directories of another user's Podman are private.
     else:
         exits = runtime_folder() / "libpod/tmp/exits"
         containers = runtime_folder() / "containers"
 
     changed_ns = 0
-    for folder in (exits, *containers.glob("*-containers")):
+    for folder in (exits, *sorted_glob(containers, "*-containers")):
         with contextlib.suppress(OSError):
             changed_ns = max(changed_ns, folder.stat().st_mtime_ns)
     return changed_ns

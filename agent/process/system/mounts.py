@@ -14,6 +14,8 @@ from typing import NamedTuple
 MOUNTS = Path("/proc/self/mountinfo")
 MOUNTS_OF_INIT = Path("/proc/1/mountinfo")
 """The mount table outside of any sandbox. Every user may read it, unless /proc has the option `hidepid`."""
+PRIVATE_TMP = "/systemd-private-"
+"""Prefix of the subfolder that `PrivateTmp=` mounts over /tmp and /var/tmp."""
 NETWORK_KINDS = frozenset(
     ("nfs", "nfs4", "cifs", "smb3", "ceph", "glusterfs", "fuse.glusterfs", "fuse.sshfs")
 )
@@ -114,7 +116,7 @@ def _is_sandbox_mount(mount: Mount, parent: Mount | None) -> bool:
     if parent is None or parent.number != mount.number or parent.path == mount.path:
         return False
     covered_folder = parent.root.rstrip("/") + mount.path.removeprefix(parent.path.rstrip("/"))
-    return mount.root == covered_folder or mount.root.startswith(f"{covered_folder}/systemd-private-")
+    return mount.root == covered_folder or mount.root.startswith(covered_folder + PRIVATE_TMP)
 
 
 def on_local_disks(paths: list[Path]) -> list[Path]:

@@ -62,6 +62,16 @@ def load_records(file: Path) -> Iterator[Record]:
         yield step | before
 
 
+def in_sandbox(record: Record) -> Record:
+    """Returns a record as the read-only agent's unit sees the host: no devices, kernel log or output of their tools."""
+    visible = {
+        table: {name: text for name, text in record[table].items() if not name.startswith("dev/")}
+        for table in ("files", "links")
+    }
+    visible["files"]["run/udev/control"] = ""
+    return record | visible | {"programs": {}, "log": []}
+
+
 class RecordedHost:
     """A host that shows one record after the other, with an agent's readers on it. Use within an event loop."""
 
@@ -95,6 +105,7 @@ class RecordedHost:
                 for row in (await hardware.rows(Query(refresh=True))).rows
             }
         finally:
+            self.gaps = [*disks.unread(), *hardware.unread()]
             await disks.close()
             await hardware.close()
 

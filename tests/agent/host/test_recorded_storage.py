@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from agent.host.disks.absences import cached_pools
-from tests.agent.host.recorded_host import RECORDS, RecordedHost, load_records
+from tests.agent.host.recorded_host import RECORDS, RecordedHost, in_sandbox, load_records
 
 AFTER_EACH_STEP = {
     "mount-gone-after-reboot": ["", "/mnt missing", ""],
@@ -47,6 +47,40 @@ def test_verdicts(file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
         return found
 
     assert asyncio.run(play()) == AFTER_EACH_STEP[file.stem]
+
+
+IN_SANDBOX = {
+    "ext4-stopped": (["", "", ""], None),  # only the kernel log shows it, which is a gap of its own
+    "drive-gives-errors": (["", ""], None),  # likewise
+    "thin-pool-full": (["", "", "", ""], "my-vg/pool"),
+    "zfs-loses-data": (["", ""], "tank"),
+}
+"""The drills whose states differ for a read-only agent, with the monitoring gap that covers the difference."""
+
+
+@pytest.mark.real_time
+@pytest.mark.parametrize("drill", AFTER_EACH_STEP)
+def test_host_converted_to_read_only_shows_each_fault_or_a_gap_that_is_not_lost(drill, tmp_path, monkeypatch):
+    records = list(load_records(RECORDS / f"debian-13/{drill}.json"))
+    as_root = [step.rstrip(" 12") for step in AFTER_EACH_STEP[drill]]
+    expected, gap = IN_SANDBOX.get(drill, (as_root, None))
+    host = RecordedHost(tmp_path, monkeypatch)
+
+    async def play() -> list[str]:
+        await host.rows(records[0])
+        monkeypatch.setattr("os.geteuid", lambda: 998)
+        steps = []
+        failing = set()
+        for record in records:
+            states = {name: row.state for name, row in (await host.rows(in_sandbox(record))).items()}
+            assert all(each.is_absent for each in host.gaps), host.gaps
+            assert gap is None or gap in {each.source for each in host.gaps}
+            assert all(states.get(name) != "unknown" for name in failing), "its alert would never resolve"
+            failing = {name for name, state in states.items() if state not in ("ok", "unknown")}
+            steps.append(", ".join(f"{name} {states[name]}" for name in sorted(failing)))
+        return steps
+
+    assert asyncio.run(play()) == expected
 
 
 def test_cache_of_zfs_names_the_pools_that_are_imported() -> None:

@@ -401,6 +401,17 @@ def test_missing_manager_is_absent_and_a_source_is_lost_from_its_third_day(host)
     assert host.watch.names() == ["good"]
 
 
+@pytest.mark.parametrize(("age_days", "expected"), [(1, []), (8, [("packages", True)])])
+def test_read_only_host_has_a_gap_for_old_lists_but_none_for_failed_sources(host, age_days, expected):
+    host.settings.read_only = True
+    host.set_state(
+        fetched_ms=NOW_MS - age_days * DAY_MS, failed_sources=[FailedSource("main", "401", 0, True)]
+    )
+    host.ask()
+    assert [(gap.source, gap.is_absent) for gap in host.watch.unread()] == expected
+    assert all("Update-Package-Lists" in gap.reason for gap in host.watch.unread())
+
+
 def test_changed_never_restart_applies_to_the_next_request(host):
     host.ask()
     host.settings.never_restart = ["postgresql"]

@@ -17,7 +17,7 @@ from agent.host.services.systemd.systemd_dbus import USER_FOLDERS, runtime_folde
 from agent.process.host_text import host_text
 from agent.process.machine import machine
 from agent.process.masking import Source, mask
-from agent.process.privileges import GRANTS_PAGE, group_grant, is_container_agent
+from agent.process.privileges import GRANTS_PAGE, group_grant, is_confined, is_container_agent
 from agent.process.system.os_info import user_home
 from discovery.error_log import log_and_ignore
 from discovery.wording import some_names
@@ -171,6 +171,9 @@ def _configured_socket(docker_host: str) -> EngineSockets:
         reason = "not a socket"
     except OSError as error:
         reason = (error.strerror or "it can't be read").lower()
+    if is_confined():  # This agent was given the socket as its grant.
+        note = f"{host_text(path)} {_DENIED} ({reason}); check the proxy or mount that DOCKER_HOST names"
+        return EngineSockets([], [f"{engine_name(path)}: {note}"])
     return EngineSockets(
         [],
         [f"DOCKER_HOST is {docker_host}: {reason}, so no containers are shown; start the agent without it"],

@@ -335,7 +335,7 @@ async def _query_manager(reading: Reading[list[Service]], list_units: ListUnits,
         async with open_systemd(bus, READ_TIMEOUT_S / 3) as manager:
             reading.succeed(await list_units(manager))
     elif not own and not machine().is_isolated:
-        reading.fail(NO_SYSTEMD, is_absent=reading.read_at == NEVER)
+        reading.fail(NO_SYSTEMD, is_absent=reading.read_at == NEVER, is_denied=os.geteuid() != 0)
     elif await is_user_bus_missing():
         reading.fail(_missing_user_bus_note(), is_absent=True)
     else:  # a user's systemd exits at the last logout, so there are no user services
