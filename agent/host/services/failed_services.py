@@ -33,7 +33,7 @@ logger = logging.getLogger(__name__)
 
 POLL_INTERVAL_S = 10.0
 CONTAINERS_INTERVAL_S = 30.0
-"""Interval of polling containers. Long, because each container costs one request to its engine."""
+"""Interval of polling containers. Long, because after a change each container costs one request to its engine."""
 UNITS_INTERVAL_S = 60.0
 """Interval of polling systemd while no unit starts or stops. Only a poll detects a failed timer or socket."""
 STUCK_S = 180.0
@@ -204,9 +204,10 @@ class FailedServices:
         # A failed one-off container isn't polled, but another request may have seen it run again.
         running = self._host_services.running_containers()
         is_outdated = any(row.state == "failed" and row.name in running for row in self._containers)
-        if changed_ns != self._containers_changed_ns or is_outdated or (needs_polling and is_due):
+        has_changed = changed_ns != self._containers_changed_ns or is_outdated
+        if has_changed or (needs_polling and is_due):
             self._containers_at = now
-            self._containers = await self._host_services.failed_containers()
+            self._containers = await self._host_services.failed_containers(force=force or has_changed)
             # Right after a container's exit, it is too early to tell whether it failed, so the next poll rereads it.
             self._containers_changed_ns = MUST_REREAD if self._host_services.is_unsettled else changed_ns
 

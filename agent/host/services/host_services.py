@@ -295,9 +295,10 @@ class HostServices:
             await self._users.failed(system, is_unchanged=is_unchanged), time.monotonic(), ("unit",)
         )
 
-    async def failed_containers(self) -> list[Service]:
-        """Returns the containers that crashed, or whose health check fails."""
-        return self._failing.evaluate(await self._containers.failed(), time.monotonic(), ("container",))
+    async def failed_containers(self, *, force: bool = True) -> list[Service]:
+        """Returns the containers that crashed, or whose health check fails. `force` inspects even unchanged ones."""
+        failed = await self._containers.failed(force=force)
+        return self._failing.evaluate(failed, time.monotonic(), ("container",))
 
     async def failed_guests(self) -> list[Service]:
         """Returns the guests that should be running but aren't, or that have a note."""

@@ -374,7 +374,7 @@ class Containers:
 
     def _needs_inspection(self) -> bool:
         """Returns True if a failure can begin or end although the engines' lists of containers stay the same."""
-        is_stale = any(reading.ago_ms for reading in (self._discovery, *self._engines.values()))
+        is_stale = bool(self._discovery.reason) or any(reading.ago_ms for reading in self._readings())
         is_swarm_manager = any(swarm.manager.value is not None for swarm in self._swarms.values())
         return is_stale or is_swarm_manager or self._has_grace_ended()
 
