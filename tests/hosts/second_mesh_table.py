@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from tests.hosts.engines import FILES, IMAGE
 from tests.hosts.two_sites import CONFIG, WAIT_S, TwoSites
 from tests.waiting import wait_until
 
@@ -116,6 +117,18 @@ def unblock_job(sites: TwoSites) -> None:
         (host.root / "srv/blocked").unlink()
 
 
+def start_container(sites: TwoSites) -> None:
+    for name, text in FILES.items():
+        sites.target.write(name, text)
+    run = "podman run -d --network none --name kiosk box /bin/sleep 9999"
+    sites.target.output(f"set -e\n{IMAGE.format(engine='podman')}{run}; systemctl start podman.socket")
+
+
+def remove_container(sites: TwoSites) -> None:
+    stop_api = "systemctl stop podman.socket podman.service; rm -f /run/podman/podman.sock"
+    sites.target.output(f"podman rm -f -t 0 kiosk; {stop_api}")
+
+
 def boot_id(sites: TwoSites) -> object:
     read = host_output("cat /proc/sys/kernel/random/boot_id")
     return wait_until(lambda: read(sites), "shop-2 is up", WAIT_S)
@@ -184,6 +197,10 @@ READS = (
     Read("alerts", "qd alerts", r"service failed .*printer", "alerts"),
     Read("jobs", "qd jobs", r"touch /srv/job", "jobs"),
     Read("patches", "qd patches", r"shop-2 ", "patches"),
+    Read(
+        "images", "qd images --refresh", r"shop-2 .*kiosk", "images", role="operate",
+        prepare=start_container, clean_up=remove_container,
+    ),
     Read("changes", "qd changes", r"shop-2 .*nginx", "changes ngin"),
     Read("checks", "qd checks", r"storefront .*down", "checks"),
     Read("check", "qd check storefront", r"shop-2 .*refused"),

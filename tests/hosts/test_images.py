@@ -134,7 +134,9 @@ def test_tag_without_an_index_is_followed_until_it_is_deleted(lab: ImageLab) -> 
 def test_login_goes_only_to_its_registry(lab: ImageLab) -> None:
     host = lab.hosts[0]
     lab.registry.release("vault", 1, arm=None)
-    host.output(f"podman login -u {LOGIN} -p {PASSWORD} {PRIVATE}; docker login -u {LOGIN} -p {PASSWORD} {PRIVATE}")
+    host.output(
+        f"podman login -u {LOGIN} -p {PASSWORD} {PRIVATE}; docker login -u {LOGIN} -p {PASSWORD} {PRIVATE}"
+    )
     start(lab, "vault", f"{PRIVATE}/vault")
     host.output(f"podman logout {PRIVATE}")
     assert results(lab, "--refresh")["docker-vault"] == "current"
@@ -170,7 +172,9 @@ def test_registry_that_is_down_is_unknown(lab: ImageLab) -> None:
 
 
 @pytest.mark.parametrize("idle_engine", ENGINES)
-@pytest.mark.parametrize(("fault", "reason"), [("429", "too many requests"), ("hang", "didn't respond in time")])
+@pytest.mark.parametrize(
+    ("fault", "reason"), [("429", "too many requests"), ("hang", "didn't respond in time")]
+)
 def test_overloaded_registry_is_asked_for_only_one_tag(lab: ImageLab, idle_engine, fault, reason) -> None:
     host = lab.hosts[0]
     start(lab, "db", f"{PUBLIC}/db")
@@ -198,3 +202,13 @@ def test_image_that_the_containerd_store_has_dropped_stays_pending(lab: ImageLab
     lab.registry.release("app", 4)
     host.output(f"docker pull -q {PUBLIC}/app")
     assert results(lab, "--refresh")["docker-app"] == "pending"
+
+
+def test_read_only_host_checks_once_it_may_open_the_socket(lab: ImageLab) -> None:
+    lab.operator.output("qd deploy root@web-1 --read-only --yes")
+    assert "usermod -aG docker quarterdeck" in lab.operator.qd("images", "--refresh").stderr
+    lab.hosts[0].output("usermod -aG docker quarterdeck; systemctl restart quarterdeck")
+    wait_until(lambda: lab.operator.sees("web-1"), "the agent is back", 60)
+    start(lab, "db", f"{PUBLIC}/db", ("docker",))
+    lab.registry.release("db", 2)
+    assert results(lab, "--refresh")["docker-db"] == "pending"

@@ -57,6 +57,11 @@ ACTIONS: tuple[Action, ...] = (
         "Act", ROWS | SERVICES | {"alerts", "checks", "jobs", "patches"}, None, 17,
     ),
     Action(
+        "images_refresh", ("r",), "refresh",
+        "Ask the registries now whether the images of the listed hosts have an update",
+        "Act", frozenset({"images"}), None, 20,
+    ),
+    Action(
         "patch", ("p",), "patch",
         "Install pending upgrades, and reboot if needed",
         "Act", ROWS | {"patches"}, "job", 32,
@@ -406,6 +411,7 @@ YIELDING = frozenset(
         "reboot",
         "run",
         "stop_command",
+        "images_refresh",
         "silence",
         "next_tab",
         "previous_tab",

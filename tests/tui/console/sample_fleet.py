@@ -295,6 +295,7 @@ def _lists() -> dict[str, list[Row]]:
         "disks": _disks(),
         "hardware": _hardware(),
         "patches": _patches(),
+        "images": [],
         "checks": _checks(),
         "alerts": _alerts(),
         "changes": [

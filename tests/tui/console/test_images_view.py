@@ -1,0 +1,81 @@
+"""Tests the Images view, and the count of pending images on a host's page."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from agent.core.lists.listing import Query
+from discovery.errors import Refused
+from tests.tui.console.console_fixture import NORMAL, WIDE
+from tests.tui.console.sample_fleet import WALL_MS, SampleClient, node_id, on_host
+from tests.tui.console.snapshot import sample_console
+from tui.console.messages import OpenNode
+
+CHECKED = {"checked_at_ms": WALL_MS - 3_600_000}
+ROWS = [
+    on_host("db-1", name="shop-db-1", project="shop", service="db", image="postgres:16", state="current", **CHECKED),
+    on_host("web-1", name="shop-app-1", project="shop", service="app", image="registry.example/shop/app:stable",
+            state="pending", **CHECKED),
+    on_host("web-1", name="wiki", image="registry.example/wiki", state="unknown",
+            reason="registry.example reports too many requests (429)", **CHECKED),
+    on_host("web-1", name="tools", image="localhost/tools", state="local"),
+]  # fmt: skip
+
+
+class ImagesClient(SampleClient):
+    def __init__(self) -> None:
+        super().__init__()
+        self.lists["images"] = ROWS
+        self.refreshes: list[Query] = []
+        self.may_refresh = True
+
+    async def fetch(self, spec, query=None):
+        if query and query.refresh:
+            if not self.may_refresh:
+                raise Refused("role", "--refresh requires operate")
+            self.refreshes.append(query)
+        return await super().fetch(spec, query)
+
+
+def play(scenario, size=NORMAL, **options):
+    async def main() -> None:
+        async with sample_console(size, ImagesClient(), **options) as here:
+            here.app.navigator.open("images")
+            await here.shows("1 pending", "shop-app-1")
+            await scenario(here)
+
+    asyncio.run(main())
+
+
+def test_refresh_key_checks_the_listed_hosts_or_says_why_not():
+    async def scenario(here):
+        assert here.client.refreshes == []
+        await here.press("/", "=state:pending", "enter", "r")
+        await here.shows("1 image pending, 1 unknown")
+        assert [query.nodes for query in here.client.refreshes] == [(node_id("web-1"),)]
+        here.client.may_refresh = False
+        await here.press("r")
+        await here.shows("requires operate")
+
+    play(scenario)
+
+
+@pytest.mark.slow
+def test_read_only_console_contacts_no_registry():
+    async def scenario(here):
+        await here.press("r")
+        await here.shows("no registry is contacted")
+        assert here.client.refreshes == []
+
+    play(scenario, read_only=True)
+
+
+@pytest.mark.slow
+def test_host_page_counts_pending_images():
+    async def scenario(here):
+        here.app.ctx.post(OpenNode(node_id("web-1")))
+        await here.shows("1 image pending, 1 unknown")
+
+    play(scenario, WIDE)
