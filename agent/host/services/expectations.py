@@ -54,7 +54,7 @@ class Observation(NamedTuple):
     down_ms: int = 0
     """For `stranded`, `stopped` and `noted`: time since the service stopped."""
     stopped_us: int = 0
-    """Monotonic time at which a `stranded`, `stopped` or `noted` unit stopped, in microseconds."""
+    """Monotonic time at which a `stranded`, `stopped` or `noted` unit stopped, or a guest `ended`, in microseconds."""
 
 
 class Boot(NamedTuple):
@@ -214,9 +214,8 @@ def _state_while_down(
     if observed.status == "ended":
         if not is_expected:
             return None
-        return TrackedService(
-            state.boot, is_expected=True, missing=observed.reason or "ended without a stop request"
-        )
+        reason = observed.reason or "ended without a stop request"
+        return TrackedService(state.boot, is_expected=True, missing=reason, stopped_us=observed.stopped_us)
     if observed.status == "stranded" and is_expected:
         return _state_after_dependency_crash(state, observed, boot)
     if observed.status == "stopped":

@@ -12,6 +12,7 @@ from agent.host.services.expectations import (
     Boot,
     Expectations,
     Observation,
+    TrackedService,
     Verdict,
     with_verdict,
 )
@@ -134,10 +135,11 @@ class ExpectedGuests:
         if tracked.boot != now.boot.id and not stopped_in_this_boot:
             return Observation("pending", reason=guest.reason)
         if stop.cause == "requested":
-            return requested
+            return Observation("unknown") if _predates_failure(stop, tracked, now) else requested
         if stop.cause == "unclear" and (tracked.missing or down_s < SETTLE_S):
             return Observation("unknown")
-        return Observation("ended", reason=_stop_reason(stop))
+        failed_us = tracked.stopped_us or now.boot.age_ms * 1000
+        return Observation("ended", reason=_stop_reason(stop), stopped_us=failed_us)
 
     def row(self, guest: Guest, now: Moment) -> Service:
         """Returns the service row of a guest of the last update."""
@@ -196,6 +198,16 @@ class ExpectedGuests:
         else:
             since_s = self._down_since_s.get(guest.id) if self.may_have_problem(guest) else None
         return None if since_s is None else max(0, round((now.boottime_s - since_s) * 1000))
+
+
+def _predates_failure(stop: Stop, tracked: TrackedService, now: Moment) -> bool:
+    """Returns True if a stop request is older than the guest's failure, and so is no recovery.
+
+    A restarted agent finds such a request if the hypervisor didn't record the start that followed it.
+    """
+    if not tracked.missing or tracked.boot != now.boot.id or stop.at_ms is None:
+        return False
+    return now.after_boot_us(stop.at_ms) < tracked.stopped_us - SETTLE_S * 1e6
 
 
 def _stop_reason(stop: Stop) -> str:

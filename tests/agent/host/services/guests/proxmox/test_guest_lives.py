@@ -1,0 +1,151 @@
+"""Seeded random lives of Proxmox guests: each crash of a guest with autostart alerts once, and nothing else alerts."""
+
+import random
+
+import pytest
+
+from tests.agent.host.services.guests.proxmox.fake_node import NODE
+
+STEPS = 40
+
+
+class Lives:
+    """Plays operations in Proxmox's order of steps. `crashes` and `down` are what the agent should report."""
+
+    def __init__(self, host, seed):
+        self.host = host
+        self.node = host.node
+        self.random = random.Random(seed)
+        self.node.release = self.random.choice([8, 9])
+        self.node.join_cluster()
+        self.guests = [host.add(100), host.add(101, "lxc"), host.add(102), host.add(103, "lxc", onboot=0)]
+        self.crashes = []
+        self.down = set()
+        self.history = []
+
+    def step(self):
+        guest = self.random.choice(self.guests)
+        if guest.node != NODE:
+            actions = [self.migrate_back]
+        elif guest.status == "stopped":
+            actions = [self.start, self.start, self.back_up_stopped]
+        else:
+            actions = [
+                self.crash,
+                self.crash,
+                self.stop,
+                self.restart,
+                self.back_up,
+                self.migrate,
+                self.fail_stop,
+            ]
+        action = self.random.choice([*actions, self.disturb])
+        self.history.append(f"{action.__name__} {guest.id}")
+        action(guest)
+        self.host.run(self.random.choice([20, 30, 700, 5000]))
+
+    def pause(self):
+        """Lets the agent poll, or restart, in the middle of an operation."""
+        if self.random.random() < 0.2:
+            self.history.append("restart of the agent")
+            self.host.restart_agent()
+        self.host.run(self.random.choice([0, 10, 200]))
+
+    def crash(self, guest):
+        self.node.kill(guest)
+        self.pause()
+        if guest.settings["onboot"]:
+            self.crashes.append(guest.id)
+            self.down.add(guest.id)
+
+    def start(self, guest):
+        task = self.node.begin_task(f"{guest.prefix}start", guest.id)
+        self.pause()
+        self.node.launch(guest)
+        self.node.end_task(task)
+        self.down.discard(guest.id)
+
+    def stop(self, guest):
+        task = self.node.begin_task(guest.prefix + self.random.choice(["stop", "shutdown"]), guest.id)
+        self.pause()
+        self.node.kill(guest)
+        self.pause()
+        self.node.end_task(task)
+
+    def fail_stop(self, guest):
+        self.node.end_task(self.node.begin_task(f"{guest.prefix}shutdown", guest.id), "got timeout")
+
+    def restart(self, guest):
+        self.stop(guest)
+        self.start(guest)
+
+    def back_up(self, guest):
+        """Makes a backup in stop mode, which restarts the guest without a task."""
+        task = self.node.begin_task("vzdump", self.random.choice(["", guest.id]))
+        self.node.configure(guest, lock="backup")
+        self.node.write_task_log(
+            task, f"INFO: Starting Backup of VM {guest.id}\nINFO: stopping virtual guest\n"
+        )
+        self.node.shut_down(guest)
+        self.pause()
+        self.node.launch(guest)
+        self.pause()
+        self.node.configure(guest, lock=None)
+        self.node.end_task(task)
+
+    def back_up_stopped(self, guest):
+        self.node.configure(guest, lock="backup")
+        if guest.type == "qemu":
+            self.node.launch(guest, "prelaunch")
+        self.pause()
+        self.node.kill(guest)
+        self.node.configure(guest, lock=None)
+
+    def migrate(self, guest):
+        task = self.node.begin_task("qmigrate" if guest.type == "qemu" else "vzmigrate", guest.id)
+        self.node.configure(guest, lock="migrate")
+        self.node.kill(guest)
+        self.pause()
+        self.node.move(guest, "pve2")
+        self.node.end_task(task)
+
+    def migrate_back(self, guest):
+        self.node.move(guest, NODE)
+        self.start(guest)
+        self.node.configure(guest, lock=None)
+
+    def disturb(self, guest):
+        disturbances = [self.host.restart_agent, self.node.rotate_tasks, self.toggle_pvestatd, self.reboot]
+        disturbance = self.random.choice(disturbances)
+        self.history.append(disturbance.__name__)
+        disturbance()
+
+    def toggle_pvestatd(self):
+        self.host.is_sampling = not self.host.is_sampling
+
+    def reboot(self):
+        self.host.reboot()
+        task = self.node.begin_task("startall")
+        for guest in self.guests:
+            if guest.node == NODE and guest.settings["onboot"]:
+                self.start(guest)
+        self.node.end_task(task)
+
+
+def play(host, seed):
+    lives = Lives(host, seed)
+    for _ in range(STEPS):
+        lives.step()
+        assert (host.alerts, host.failed) == (lives.crashes, lives.down), ", ".join(lives.history)
+
+
+@pytest.mark.slow_variants
+@pytest.mark.parametrize("seed", range(10))
+def test_each_crash_alerts_once_and_nothing_else_does(host, seed):
+    play(host, seed)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("seed", range(10, 200))
+def test_each_crash_alerts_once_with_more_seeds(host, seed):
+    play(host, seed)
