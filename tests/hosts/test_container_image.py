@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tests.hosts.downloads import registry_programs, run
+from tests.hosts.downloads import acl_packages, registry_programs, run
 from tests.hosts.image_host import GUIDE, ImageHost, image_host
 from tests.hosts.operator_machine import Operator
 from tests.hosts.receivers import Receivers
@@ -155,6 +155,23 @@ def test_agent_reports_the_host_and_not_the_image(operator: Operator, nas: Image
     assert "laptop" in nas.output("exec quarterdeck qd nodes")
     nas.output("rm -f shop")
     nas.host.output("umount /mnt/later")
+
+
+def test_private_disk_is_a_gap_until_its_advice_is_followed(operator: Operator, nas: ImageHost) -> None:
+    for package in acl_packages().glob("*.deb"):
+        run("dpkg-deb", "-x", package, nas.host.root / "srv/acl")
+    nas.host.output("mkdir -m 700 /mnt/private; mount --mkdir -t tmpfs -o size=1m data /mnt/private/data")
+
+    def gaps() -> dict[str, Any]:
+        return {row["subject"]: row for row in operator.ask("unwatched", nas.name)}
+
+    gap = wait_until(lambda: gaps().get("/mnt/private/data"), "the gap", WAIT_S, 2)
+    assert not gap["lost"]
+    assert set(gaps()) <= {gap["subject"], "root", "private folders", "packages", "podman"} - {nas.engine}
+    nas.host.output("PATH=/srv/acl/bin:/srv/acl/usr/bin " + gap["reason"].split("`")[1])
+    wait_until(lambda: gap["subject"] in operator.qd("disks", nas.name).stdout, "the disk", WAIT_S, 2)
+    assert gap["subject"] not in gaps()
+    nas.host.output("umount /mnt/private/data")
 
 
 def test_second_container_is_refused(nas: ImageHost) -> None:

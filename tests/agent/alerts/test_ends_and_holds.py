@@ -53,6 +53,17 @@ def test_unit_that_is_gone_or_ignored_ends_as_removed(after):
     assert end.title == "over: service failed: nginx.service on n2, removed" and end.is_unrecovered
 
 
+def test_container_hidden_by_conversion_to_read_only_does_not_recover():
+    mesh = watched()
+    mesh.daemons = [unit(name="shop", kind="container")]
+    mesh.titles(70)
+    mesh.more[2] = {"read_only": True}
+    mesh.change("alive", 2)
+    mesh.daemons = []
+    ((_, end),) = mesh.notifications()
+    assert end.is_unrecovered and "the read-only agent can't see it" in end.body
+
+
 @pytest.mark.slow
 def test_job_of_a_timer_that_only_begins_again_is_not_cured():
     mesh = watched()

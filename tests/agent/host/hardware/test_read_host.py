@@ -317,3 +317,13 @@ def test_bytes_that_are_not_text_can_be_sent(host: FakeHost) -> None:
     (host.bin / "sda.json").write_bytes(b'{"model_name": "caf\xe9", "smart_status": {"passed": true}}')
     found = read(host)
     assert len(found.devices) == 4 and msgspec.json.decode(msgspec.json.encode(found), type=Hardware) == found
+
+
+@pytest.mark.parametrize(("serial_now", "state"), [("S1", "failing"), ("S2", "unknown")])
+def test_failing_drive_in_sandbox_stays_failing_until_replaced(host: FakeHost, serial_now, state) -> None:
+    host.drives(sda=ata(passed=False))
+    as_root = read(host)
+    host.drives()
+    host.write({"run/udev/control": "", "sys/block/sda/device/serial": serial_now})
+    (device,) = read(host, as_root).devices
+    assert (device.state, device.is_denied) == (state, True)
