@@ -39,6 +39,6 @@ def check_tags(running: list[RunningImage]) -> TagChecks:
                 )
                 reason = str(error)
                 if error.stops_registry:
-                    stop_reasons[registry] = f"not checked, because {reason}"
+                    stop_reasons[registry] = f"skipped: {reason}"
         checks[key] = TagCheck(wall_ms(), digest, reason, image_ids(containers))
     return checks

@@ -9,7 +9,6 @@ import asyncio
 import logging
 import random
 import time
-from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
@@ -46,12 +45,11 @@ CHECK_TAGS = Reader("agent.images.check:check_tags", list[RunningImage], TagChec
 
 
 class ImageWatch:
-    """Checks the images of this host's containers. `is_reporter()` is False if another agent on the host does so."""
+    """Checks the images of the containers that this agent can see."""
 
-    def __init__(self, context: NodeContext, tasks: Tasks, is_reporter: Callable[[], bool]) -> None:
+    def __init__(self, context: NodeContext, tasks: Tasks) -> None:
         self._context = context
         self._tasks = tasks
-        self._is_reporter = is_reporter
         self._folder = context.folder.path / IMAGES_FOLDER
         self._discovery = Reading[list[str]]("containers", [])
         """A message for each engine that is stopped, or that the agent may not access."""
@@ -82,12 +80,12 @@ class ImageWatch:
         checks = self._checks()
         rows = [row for engine in self._engines.values() for row in self._rows(engine, checks)]
         rows.sort(key=lambda row: (IMAGE_STATES.index(row.state), row.name))
-        unread = self._discovery.unread()
-        for engine in self._engines.values():
-            unread += engine.unread()
         if query.brief and not self._is_enabled:
             # One `--refresh` must not leave "unknown" in every later report.
             return Report([row for row in rows if row.state == "pending"])
+        unread = self._discovery.unread()
+        for engine in self._engines.values():
+            unread += engine.unread()
         return Report(rows, self._discovery.value, unread=unread)
 
     def _rows(self, engine: Reading[list[RunningImage]], checks: TagChecks) -> list[ListedImage]:
@@ -136,7 +134,7 @@ class ImageWatch:
         await asyncio.sleep(start_delay_s(context.id, host_count))
         while self._is_enabled:
             last = context.journal.get(LAST_CHECK_KEY, None, Moment)
-            if is_check_due(context.id, last, _now()) and self._is_reporter():
+            if is_check_due(context.id, last, _now()):
                 await self._check()
             await tick(POLL_INTERVAL_S)
 

@@ -72,21 +72,21 @@ def resolve_digest(containers: Sequence[RunningImage]) -> str:
 
 
 def _timeout_error(registry: str) -> RegistryError:
-    return RegistryError(f"{registry} didn't respond in time", stops_registry=True)
+    return RegistryError(f"no response from {registry}", stops_registry=True)
 
 
 def _explain(error: EngineRefused, registry: str, login_hint: str) -> RegistryError:
     """Classifies an engine's error. Engines often pass on the registry's status only in the message."""
     if error.status == 429 or _RATE_LIMITED.search(error.message):
-        return RegistryError(f"{registry} reports too many requests (429)", stops_registry=True)
+        return RegistryError(f"too many requests (429) to {registry}", stops_registry=True)
     if _TIMED_OUT.search(error.message):
         return _timeout_error(registry)
     if error.status == 401 or _DENIED.search(error.message):
-        return RegistryError(f"{registry} denied access; {login_hint}")
+        return RegistryError(f"access denied by {registry}; {login_hint}")
     if _NOT_FOUND.search(error.message):
-        return RegistryError(f"{registry} doesn't have this tag")
+        return RegistryError(f"tag not found at {registry}")
     if "connection refused" in error.message:
-        return RegistryError(f"{registry} can't be reached: connection refused")
+        return RegistryError(f"connection refused by {registry}")
     return RegistryError(error.message or str(error))
 
 

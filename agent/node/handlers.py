@@ -401,9 +401,7 @@ class NodeHandlers:
     def image_watch(self) -> ImageWatch:
         from agent.images.image_watch import ImageWatch
 
-        return ImageWatch(
-            self.context, self.resources.tasks.of("images"), self.workload.failed_services.is_reporter
-        )
+        return ImageWatch(self.context, self.resources.tasks.of("images"))
 
     @cached_property
     def suggester(self) -> Suggester:

@@ -6,13 +6,15 @@ from collections.abc import Mapping
 
 from agent.core import formatting
 from agent.core.lists.images import IMAGE_STATES, IMAGES, ListedImage
-from agent.core.safe_text import shorten_reason
+from agent.core.safe_text import shorten
 from agent.views.glyphs import UNSEEN
 from agent.views.list_view import Fields, ListRow, States, list_view, or_blank
 from agent.views.polled_rows import PolledRows
+from agent.views.spans import Line
+from agent.views.table import CellContext
 from agent.views.view_spec import PolledView
 
-STATES = States({"pending": "joining", "unknown": UNSEEN, "current": "alive"}, ("pending", "unknown"))
+STATES = States({"pending": "updating", "unknown": UNSEEN, "current": "alive"}, ("pending", "unknown"))
 MEANINGS = {
     "pending": "the tag has moved to another image",
     "current": "tag unchanged",
@@ -29,6 +31,12 @@ class ImageRow(ListRow[ListedImage]):
     def __init__(self, data: Mapping[str, object], now: float) -> None:
         super().__init__(IMAGES, data, now)
 
+    @property
+    def update_name(self) -> str:
+        """The name that selects this container's service in `qd images update HOST/NAME`."""
+        row = self.fields
+        return f"{row.project}/{row.service}" if row.project and row.service else row.name
+
     def paragraph(self, now: float) -> str:
         row = self.fields
         clauses = [
@@ -38,6 +46,10 @@ class ImageRow(ListRow[ListedImage]):
         if row.checked_at_ms is not None:
             clauses.append(f"checked {formatting.date(row.checked_at_ms)}")
         return "; ".join(clauses)
+
+
+def _lead(row: ImageRow, context: CellContext) -> Line:
+    return STATES.lead(row, context) if row.fields.state in STATES.roles else [(" ", "text")]
 
 
 def _sort_key(row: ImageRow) -> tuple[int, str, str]:
@@ -55,10 +67,10 @@ VIEW: PolledView[ImageRow] = list_view(
     field("image", "", (16, 32, 200), 0, grows=(2, 5)),
     field("state", "", (7,), 0, cell=STATES.cell),
     field("checked_at_ms", priority=6, role="soft"),
-    or_blank(field("reason", "", (14, 50, 400), 1, cut=shorten_reason, grows=(3, 7))),
+    or_blank(field("reason", "", (24, 50, 400), 1, cut=shorten, grows=(3, 7))),
     model=lambda: PolledRows(ImageRow),
     order=_sort_key,
-    lead=STATES.lead,
+    lead=_lead,
     summary=STATES.summary,
     noun=("container", "containers"),
     none="no running containers",

@@ -268,6 +268,10 @@ ACTIONS = (
     ),
     Action("job", "qd patch shop-2 --settle 0", jobs_are_over, "patch", changes=field_of("jobs", "id"), variant="patch"),
     Action(
+        "job", None, jobs_are_over, "images_update", "images", "kiosk", changes=field_of("jobs", "id"),
+        prepare=start_container, clean_up=remove_container, variant="images_update",
+    ),
+    Action(
         "job_pause", "qd jobs pause {job}", listed("jobs", state="paused"), "op_job_pause", OPEN_JOB, "while test",
         prepare=start_blocked_job,
     ),

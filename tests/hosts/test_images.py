@@ -127,7 +127,7 @@ def test_tag_without_an_index_is_followed_until_it_is_deleted(lab: ImageLab) -> 
     assert of_both(results(lab, "--refresh"), "single") == {"pending"}
     assert "qd-check" not in lab.hosts[0].output("podman images")
     lab.registry.delete("single", digest)
-    assert of_both(results(lab, "--refresh"), "single") == {f"unknown: {PUBLIC} doesn't have this tag"}
+    assert of_both(results(lab, "--refresh"), "single") == {f"unknown: tag not found at {PUBLIC}"}
     remove(lab, "single")
 
 
@@ -143,7 +143,7 @@ def test_login_goes_only_to_its_registry(lab: ImageLab) -> None:
     host.output(f"docker logout {PRIVATE}; podman login -u {LOGIN} -p {PASSWORD} {PRIVATE}")
     found = results(lab, "--refresh")
     assert found["podman-vault"] == "current"
-    assert found["docker-vault"].startswith(f"unknown: {PRIVATE} denied access")
+    assert found["docker-vault"].startswith(f"unknown: access denied by {PRIVATE}")
     assert {each.registry for each in lab.registry.requests if each.has_login} == {PRIVATE}
     host.output(f"podman logout {PRIVATE}")
     assert f"`podman login {PRIVATE}`" in results(lab, "--refresh")["podman-vault"]
@@ -168,13 +168,11 @@ def test_registry_that_is_down_is_unknown(lab: ImageLab) -> None:
     found = results(lab, "--refresh")
     lab.registry.listen(PUBLIC)
     assert found.pop("wiki-web-1") == "current"
-    assert set(found.values()) == {f"unknown: {PUBLIC} can't be reached: connection refused"}
+    assert set(found.values()) == {f"unknown: connection refused by {PUBLIC}"}
 
 
 @pytest.mark.parametrize("idle_engine", ENGINES)
-@pytest.mark.parametrize(
-    ("fault", "reason"), [("429", "too many requests"), ("hang", "didn't respond in time")]
-)
+@pytest.mark.parametrize(("fault", "reason"), [("429", "too many requests"), ("hang", "no response")])
 def test_overloaded_registry_is_asked_for_only_one_tag(lab: ImageLab, idle_engine, fault, reason) -> None:
     host = lab.hosts[0]
     start(lab, "db", f"{PUBLIC}/db")
@@ -212,3 +210,16 @@ def test_read_only_host_checks_once_it_may_open_the_socket(lab: ImageLab) -> Non
     start(lab, "db", f"{PUBLIC}/db", ("docker",))
     lab.registry.release("db", 2)
     assert results(lab, "--refresh")["docker-db"] == "pending"
+
+
+def test_agent_of_a_user_checks_rootless_containers(lab: ImageLab) -> None:
+    host = lab.hosts[0]
+    # The test hosts lack `newuidmap`, which Podman needs only for a range of user ids.
+    host.output(f"sed -i /^{USER}:/d /etc/subuid /etc/subgid; loginctl enable-linger {USER}")
+    host.output(f"podman login -u {LOGIN} -p {PASSWORD} {PRIVATE}; rm -r ~/.docker", USER)
+    host.output(f"podman run -d --network none --name notes {PRIVATE}/blog", USER)
+    host.output("systemctl --user start podman.socket", USER)
+    lab.registry.release("blog", 3)
+    lab.operator.output("qd undeploy root@web-1 --yes")
+    lab.operator.output(f"qd deploy {USER}@web-1 --mesh home --yes")
+    assert results(lab, "--refresh", "--mesh", "home")["notes"] == "pending"

@@ -37,10 +37,14 @@ class Host:
         self.settings = SimpleNamespace(check_images=False)
         facts: dict[str, object] = {}
         journal = SimpleNamespace(
-            get=lambda key, default, kind: msgspec.convert(facts.get(key), kind | None), set_urgently=facts.update
+            get=lambda key, default, kind: msgspec.convert(facts.get(key), kind | None),
+            set_urgently=facts.update,
         )
         self._context = SimpleNamespace(
-            id=1, folder=SimpleNamespace(path=folder), journal=journal, host_settings=SimpleNamespace(current=self.settings)
+            id=1,
+            folder=SimpleNamespace(path=folder),
+            journal=journal,
+            host_settings=SimpleNamespace(current=self.settings),
         )
         self.tasks = Tasks("images")
         for name in ("running_engines", "running_images", "store_checks", "wall_ms"):
@@ -82,7 +86,7 @@ class Host:
     async def restart(self) -> None:
         await self.tasks.close()
         self.tasks = Tasks("images")
-        self.watch = image_watch.ImageWatch(self._context, self.tasks, lambda: True)
+        self.watch = image_watch.ImageWatch(self._context, self.tasks)
         self.configure(self.settings.check_images)
 
     def configure(self, is_enabled: bool) -> None:

@@ -49,7 +49,9 @@ class ConsoleOps:
             return
         flow = OpFlow(verb, self.ctx, self._navigator.current, self._overlays, self.rights, self._dispatcher)
         args_type = VERBS[verb].args
-        if verb == "job":
+        if action_id in ("images_update", "images_rollback"):
+            job_ops.confirm_image_job(flow, action_id)
+        elif verb == "job":
             job_ops.confirm_new_job(flow, action_id, flow.view.chosen_nodes())
         elif verb == "run":
             self.runs.ask(flow)

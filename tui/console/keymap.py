@@ -20,7 +20,7 @@ VIEWS = frozenset(registry.VIEWS)
 LISTS = VIEWS - {"map"}
 LOADS = frozenset({"fleet", "meshes", "daemons"})
 """Lists with columns for CPU and memory."""
-MARKED = CARDS | {"daemons", "alerts"}
+MARKED = CARDS | {"daemons", "alerts", "images"}
 
 
 @dataclass(frozen=True)
@@ -60,6 +60,16 @@ ACTIONS: tuple[Action, ...] = (
         "images_refresh", ("r",), "refresh",
         "Ask the registries now whether the images of the listed hosts have an update",
         "Act", frozenset({"images"}), None, 20,
+    ),
+    Action(
+        "images_update", ("u",), "update",
+        "Update the service to the image that its tag names now, and wait until the host is healthy again",
+        "Act", frozenset({"images"}), "job", 21,
+    ),
+    Action(
+        "images_rollback", ("R",), "roll back",
+        "Return the service to the image that it ran before its last update",
+        "Act", frozenset({"images"}), "job", 22,
     ),
     Action(
         "patch", ("p",), "patch",
@@ -412,6 +422,8 @@ YIELDING = frozenset(
         "run",
         "stop_command",
         "images_refresh",
+        "images_update",
+        "images_rollback",
         "silence",
         "next_tab",
         "previous_tab",

@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import asyncio
 
+import msgspec
 import pytest
 
+from agent.core.api.jobs import IMAGE_PLAN
 from agent.core.lists.listing import Query
+from agent.core.ops.job_args import ImageArgs
 from discovery.errors import Refused
+from discovery.levels import LEVEL
 from tests.tui.console.console_fixture import NORMAL, WIDE
 from tests.tui.console.sample_fleet import WALL_MS, SampleClient, node_id, on_host
 from tests.tui.console.snapshot import sample_console
@@ -19,7 +23,7 @@ ROWS = [
     on_host("web-1", name="shop-app-1", project="shop", service="app", image="registry.example/shop/app:stable",
             state="pending", **CHECKED),
     on_host("web-1", name="wiki", image="registry.example/wiki", state="unknown",
-            reason="registry.example reports too many requests (429)", **CHECKED),
+            reason="too many requests (429) to registry.example", **CHECKED),
     on_host("web-1", name="tools", image="localhost/tools", state="local"),
 ]  # fmt: skip
 
@@ -30,6 +34,13 @@ class ImagesClient(SampleClient):
         self.lists["images"] = ROWS
         self.refreshes: list[Query] = []
         self.may_refresh = True
+        for node in self.nodes.values():
+            node["level"] = LEVEL
+
+    async def call(self, method, request, *arguments):
+        if method is not IMAGE_PLAN:
+            raise Refused("unknown_method", method.name)
+        return {"changes": {"shop/app": "1 → 2"}, "held": {}, "unmatched": [], "notes": []}
 
     async def fetch(self, spec, query=None):
         if query and query.refresh:
@@ -58,6 +69,28 @@ def test_refresh_key_checks_the_listed_hosts_or_says_why_not():
         here.client.may_refresh = False
         await here.press("r")
         await here.shows("requires operate")
+
+    play(scenario)
+
+
+@pytest.mark.slow_variants
+@pytest.mark.parametrize(
+    ("keys", "effect", "services"),
+    [
+        (["u"], "updates shop/app", ["shop/app"]),
+        (["R"], "rolls back shop/app", ["shop/app"]),
+        (["space", "space", "u"], "updates shop/app", ["shop/app", "wiki"]),
+    ],
+)
+def test_job_for_the_selected_services_is_sent_after_its_preview(keys, effect, services):
+    async def scenario(here):
+        await here.press(*keys)
+        await here.shows(effect, "Enter to confirm")
+        await here.press("enter")
+        await here.until(lambda: here.client.ops)
+        ((_, _, job),) = here.client.ops
+        assert job["batches"] == [[node_id("web-1")]]
+        assert msgspec.convert(job["images"], ImageArgs) == ImageArgs(services, {}, keys == ["R"])
 
     play(scenario)
 
