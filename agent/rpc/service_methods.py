@@ -98,6 +98,8 @@ class ServiceMethods:
         if name.startswith(failed_commands.LOG_PREFIX):
             async for message in messages(select_lines(self._failed_command_lines(name), query), query):
                 yield message
+        # A guest's log is empty, because `qd logs --all` of 0.6.0 requests the log of every service.
+        if name.startswith((failed_commands.LOG_PREFIX, "guest:")):
             if query.follow:
                 # No more lines will arrive, but the stream stays open until the caller closes it.
                 await asyncio.Event().wait()

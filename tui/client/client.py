@@ -371,12 +371,20 @@ class Client:
     async def log(self, node: str, daemon: str, query: LogFilter) -> AsyncGenerator[SentLine, None]:
         """Yields the log lines of a daemon, unit or container that match `query` (see `LogQuery.params`), oldest
         first."""
-        from agent.core.api.logs import DAEMON_LOG, SERVICE_LOG, DaemonLogRequest, ServiceLogRequest
+        from agent.core.api.logs import (
+            DAEMON_LOG,
+            NO_GUEST_LOG,
+            SERVICE_LOG,
+            DaemonLogRequest,
+            ServiceLogRequest,
+        )
 
+        if daemon.startswith("guest:"):
+            raise Refused("unknown", NO_GUEST_LOG)
         if not query.get("follow"):
             query = {**query, "grouped": True}  # many lines per message
         # A name without a prefix may be a Quarterdeck daemon or a service of the host. The daemon takes precedence.
-        may_be_daemon = daemon.partition(":")[0] not in ("unit", "container", "guest", "run")
+        may_be_daemon = daemon.partition(":")[0] not in ("unit", "container", "run")
         unknown_daemon: Refused | None = None
         if may_be_daemon:
             try:

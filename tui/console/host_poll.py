@@ -12,6 +12,7 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
+from agent.core.api.logs import NO_GUEST_LOG
 from agent.core.formatting import mappings
 from agent.core.lists import LISTS
 from agent.core.lists.listing import AWAY, NO_OUTAGES, Listing, Query
@@ -240,6 +241,8 @@ class LogTail:
         subject = "host events" if service is None else service.name.removesuffix(".service")
         rows = log_rows(self._buffer.newest(), service, self.ctx.wall_ms())
         content = PanelContent("Log", rows, subject, "follows the selection", starts_at_end=True)
+        if service is not None and service.kind == "guest":
+            return replace(content, notice=NO_GUEST_LOG.capitalize())
         error = "; ".join(self._streams.errors(self._names))
         if self.ctx.session.client is None:
             error = "Not connected"

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from agent.core.api.logs import NO_GUEST_LOG
 from agent.core.formatting import date, finite_number
 from agent.core.safe_text import clean
 from agent.host.log_query import LogQuery
@@ -109,6 +110,8 @@ class LogPoll:
             source = self.source(name)
             if source is None:
                 found.append(f"{name}: no such node; use the name that Fleet shows")
+            elif source.daemon.startswith("guest:"):
+                found.append(f"{source.name}: {NO_GUEST_LOG}")
             elif kept := self._copies.get(source.key):
                 found.append(kept)
             elif reason := self._errors.get(source.key):

@@ -82,5 +82,6 @@ class ServiceNamedResponse(TypedDict):
 
 SERVICE_NAMED = Method("service_named", ServiceNamedRequest, ServiceNamedResponse)
 """Expands the short name of a service to its full name."""
+NO_GUEST_LOG = "a guest keeps its own logs; an agent inside it can read them"
 JOURNAL = "journal"
 """Log name for the journal of all services of a host, unless a service has this name."""

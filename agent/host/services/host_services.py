@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from agent.core.api.lists import OwnExtras
-from agent.core.api.logs import SentLine
+from agent.core.api.logs import NO_GUEST_LOG, SentLine
 from agent.core.lists.daemons import OwnDaemon
 from agent.core.lists.list_spec import Row
 from agent.core.lists.listing import CUT, Query, Report, UnreadSource
@@ -497,9 +497,7 @@ class HostServices:
             return FoundService("container", task)
         service = await self.find(ServiceArgs(name))
         if service.kind == "guest":
-            raise Refused(
-                "unknown", f"{service.title}: a guest keeps its own logs; an agent inside it can read them"
-            )
+            raise Refused("unknown", f"{service.title}: {NO_GUEST_LOG}")
         return service
 
     async def read_log(self, service: FoundService, query: LogQuery) -> AsyncGenerator[SentLine, None]:

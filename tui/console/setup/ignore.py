@@ -46,7 +46,9 @@ def ignore(flow: SetupFlow) -> None:
 
 
 def _name(row: DiskRow | DaemonRow) -> str:
-    return row.fields.mount if isinstance(row, DiskRow) else row.name
+    if isinstance(row, DiskRow):
+        return row.fields.mount
+    return row.op_name if row.fields.shares_name else row.name
 
 
 def _refusal(flow: SetupFlow, rows: Sequence[DiskRow | DaemonRow]) -> str:

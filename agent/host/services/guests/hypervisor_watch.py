@@ -22,6 +22,7 @@ from agent.host.services.systemd.systemd_dbus import MANAGER, ROOT, find_bus, op
 from agent.process.event_log import wall_ms
 from agent.process.host_text import host_text
 from agent.process.masking import Source, mask
+from agent.process.privileges import group_grant, needs_root
 from agent.process.system.path_calls import PathHangs, call_on_path
 from discovery.errors import Refused, Unreachable
 
@@ -58,7 +59,8 @@ class HypervisorWatch:
         try:
             listed = await call_on_path(self._folder, self.backend.read)
         except PermissionError as error:
-            message = f"{engine}: no permission to read its guests; {self.kind.access_hint}"
+            advice = group_grant(self.kind.group) if self.kind.group else needs_root()
+            message = f"{engine}: no permission to read its guests; {advice}"
             raise Refused("not_permitted", message) from error
         except PathHangs as error:
             raise Unreachable(f"{engine}: {error}") from error

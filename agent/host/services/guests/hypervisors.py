@@ -16,24 +16,16 @@ class HypervisorKind(msgspec.Struct, frozen=True):
     """Folder that shows that the hypervisor is installed, relative to the root."""
     backend: str
     """`MODULE:CLASS` of the `Hypervisor`, in this package."""
-    access_hint: str
-    """Tells how an agent without root gets access to the guests."""
     boot_unit: str
     """systemd unit that starts the guests at boot."""
+    group: str = ""
+    """Group whose members can read the guests. Without one, only root can."""
 
 
 HYPERVISORS = (
-    HypervisorKind(
-        "proxmox",
-        "etc/pve",
-        "proxmox:Proxmox",
-        "add the agent's user to the group www-data, and restart the agent",
-        "pve-guests.service",
-    ),
-    HypervisorKind(
-        "libvirt", "etc/libvirt/qemu", "libvirt:Libvirt", "only root can read them", "libvirt-guests.service"
-    ),
-    HypervisorKind("lxc", "var/lib/lxc", "lxc:Lxc", "only root can read them", "lxc.service"),
+    HypervisorKind("proxmox", "etc/pve", "proxmox:Proxmox", "pve-guests.service", "www-data"),
+    HypervisorKind("libvirt", "etc/libvirt/qemu", "libvirt:Libvirt", "libvirt-guests.service"),
+    HypervisorKind("lxc", "var/lib/lxc", "lxc:Lxc", "lxc.service"),
 )
 
 

@@ -241,7 +241,7 @@ class IncidentCollector:
             if mesh not in self._agents:
                 # Without a login to the mesh, its spec can't be read, so its secrets can't be redacted.
                 self._missing[f"missing: the logs of mesh {mesh}; save them through one of its nodes"] = None
-            elif service.node_id is not None:
+            elif service.node_id is not None and service.kind != "guest":
                 services.setdefault((service.node_id, name), service)
         return services
 

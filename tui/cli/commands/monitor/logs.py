@@ -406,8 +406,8 @@ async def _listed_programs(scope: Scope, targets: Sequence[Target]) -> list[Prog
         listing = await client.fetch(SERVICES, query)
         report_missing(service_gaps(listing))
         for row in listing.typed_rows():
-            if row.wanted_as:
-                continue  # The daemon that adopts this service has the same log.
+            if row.wanted_as or row.kind == "guest":
+                continue  # The daemon that adopts a service has the same log, and a guest has none.
             target = by_id.get(str(row.node_id))
             if target is not None and (row.state != "stopped" or not scope.options["all"]):
                 kind = "" if row.kind == "daemon" else f"{row.kind}:"

@@ -38,7 +38,7 @@ MINUTE_MS = 60_000
 @scoped("all", all="Include healthy services and containers.")
 @list_arguments(ListArguments("daemons", noun="services", is_own_word=has_kind))
 def services(scope: Scope, selection: RowSelection) -> int:
-    """List services, containers and daemons on all hosts, or on those of NODEs. Problems come first.
+    """List services, containers, guests and daemons on all hosts, or on those of NODEs. Problems come first.
 
     Without --all it lists daemons, failed systemd services and containers, and those that the spec adopts.
 
