@@ -61,7 +61,7 @@ def test_container_hidden_by_conversion_to_read_only_does_not_recover():
     mesh.change("alive", 2)
     mesh.daemons = []
     ((_, end),) = mesh.notifications()
-    assert end.is_unrecovered and "the read-only agent can't see it" in end.body
+    assert end.is_unrecovered and "the read-only agent can't see it" in end.text
 
 
 @pytest.mark.slow
