@@ -85,9 +85,15 @@ def node(operator: Operator, nas: ImageHost) -> dict[str, Any]:
     return row
 
 
+def update(operator: Operator, nas: ImageHost) -> None:
+    operator.output(f"qd update {nas.name} --yes --timeout 2m")
+    wait_until(lambda: "(updated)" in nas.log(), nas.log, WAIT_S, 1)
+    assert node(operator, nas)["read_only"]
+
+
 def error_of(nas: ImageHost, options: str) -> str:
     """Runs a container that has to refuse its start, and returns its only line of output."""
-    done = nas.host.ssh(f"timeout {WAIT_S} {nas.engine} run --rm {options} localhost/quarterdeck 2>&1")
+    done = nas.host.ssh(f"timeout {WAIT_S} {nas.engine} --log-level error run --rm {options} localhost/quarterdeck 2>&1")
     assert (done.returncode, done.stdout.count("\n")) == (2, 1), done.stdout
     return done.stdout
 
@@ -103,7 +109,7 @@ def test_wrong_setup_gets_one_line_with_the_fix(nas: ImageHost) -> None:
     assert "already has an agent" in error
 
 
-def test_container_joins_under_the_hosts_name_once_the_inviter_responds(
+def test_container_joins_under_the_hosts_name_and_hides_the_invitation(
     operator: Operator, nas: ImageHost
 ) -> None:
     invitation = invite(operator)
@@ -189,8 +195,7 @@ def test_deploy_explains_the_container(operator: Operator, nas: ImageHost, verb:
 
 def test_identity_survives_update_kill_newer_image_and_reboot(operator: Operator, nas: ImageHost) -> None:
     before = node(operator, nas)
-    operator.output(f"qd update {nas.name} --yes --timeout 2m")
-    assert node(operator, nas)["read_only"]
+    update(operator, nas)
 
     nas.host.output(f"kill -KILL {nas.pid()}")
     assert node(operator, nas)["id"] == before["id"]
@@ -231,7 +236,7 @@ def test_host_with_only_busybox_is_monitored_and_notifies(
     nas.start(invite(operator), root="/srv/tiny")
     assert node(operator, nas)["os"] == "Tiny"
     assert [(row["mount"], row["state"]) for row in operator.ask("disks", nas.name)] == [("/", "ok")]
-    operator.output(f"qd update {nas.name} --yes --timeout 2m")
+    update(operator, nas)
 
     # Only the BusyBox root knows this name and trusts its certificate.
     operator.output(f"qd contacts add {nas.engine} ntfys://smtp.example.org/{nas.engine}")
@@ -256,7 +261,8 @@ def test_nas_and_laptop_alone_start_a_mesh(operator: Operator, nas: ImageHost) -
 
     new_laptop = "set -e; export QD_HOME=~/new; "
     joined = operator.output(f"{new_laptop} qd join {token}")
-    nas.output("exec quarterdeck " + re.findall("qd operators grant.*", joined)[0])
+    (grant,) = re.findall("qd operators grant.*", joined)
+    nas.output("exec quarterdeck " + grant.replace("--role operate", "--role admin"))
     steps = (
         example("qd operators --via", GUIDE).replace("nas", nas.host.addr).replace("FINGERPRINT", first_key)
     )
