@@ -47,11 +47,11 @@ class FileWatcher:
         if self._fd >= 0:
             os.close(self._fd)
 
-    def watch(self, folders: Iterable[str], name: str = "") -> bool:
+    def watch(self, folders: Iterable[str], name: str = "", mask: int = 0) -> bool:
         """Starts watching folders, without their subfolders.
 
         Returns False if any watch can't be added, in which case the caller must poll the files. If `name` is given,
-        changes are reported under that name, and the paths may also be files.
+        changes are reported under that name, and the paths may also be files. `mask` replaces the default events.
         """
         try:
             libc = _libc()
@@ -60,7 +60,7 @@ class FileWatcher:
             if self._fd < 0:
                 return False
             for folder in folders:
-                watch_id = libc.inotify_add_watch(self._fd, os.fsencode(folder), self._mask)
+                watch_id = libc.inotify_add_watch(self._fd, os.fsencode(folder), mask or self._mask)
                 if watch_id < 0:
                     return False
                 reported_name = name or folder
@@ -87,24 +87,24 @@ class FileWatcher:
 
     def changed_folders(self) -> set[str] | None:
         """Returns the folders that changed since the last call, or None if events were lost."""
-        watch_ids = {watch_id for watch_id, _mask in self._raw_events()}
+        watch_ids = {watch_id for watch_id, _mask, _entry in self._raw_events()}
         if _OVERFLOW in watch_ids:
             return None
         return {name for watch_id in watch_ids for name in self._folders.get(watch_id, ())}
 
-    def events(self) -> Iterator[tuple[str, int]]:
-        """Yields (watched name, event mask) for each event since the last call, in order."""
-        for watch_id, mask in self._raw_events():
+    def events(self) -> Iterator[tuple[str, int, str]]:
+        """Yields (watched name, event mask, name of the folder's entry) for each event since the last call, in order."""
+        for watch_id, mask, entry in self._raw_events():
             for name in self._folders.get(watch_id, ()):
-                yield name, mask
+                yield name, mask, os.fsdecode(entry.rstrip(b"\0"))
 
-    def _raw_events(self) -> Iterator[tuple[int, int]]:
+    def _raw_events(self) -> Iterator[tuple[int, int, bytes]]:
         while events := self._read():
             offset = 0
             while offset < len(events):
                 watch_id, mask, _, name_bytes = _EVENT_HEADER.unpack_from(events, offset)
-                yield watch_id, mask
                 offset += _EVENT_HEADER.size + name_bytes
+                yield watch_id, mask, events[offset - name_bytes : offset]
 
     def _read(self) -> bytes:
         with contextlib.suppress(OSError):

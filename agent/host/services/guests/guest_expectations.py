@@ -54,6 +54,8 @@ class ExpectedGuests:
         self._verdicts: Mapping[str, Verdict] = {}
         self._down_since_s: dict[str, float] = {}
         self._busy_since_s: dict[str, float] = {}
+        self._steady_ids: list[str] | None = None
+        """Ids of the guests that start at boot, if all were running at the last update. Saves work on an idle host."""
         self.commands: dict[str, str] = {}
         """Verb of each operator's command in progress, by guest id."""
 
@@ -82,6 +84,12 @@ class ExpectedGuests:
         self._busy_since_s = {id_: self._busy_since_s.get(id_, now.boottime_s) for id_ in busy}
 
         autostarted = [guest for guest in guests if guest.autostart]
+        running_ids = [guest.id for guest in autostarted if guest.state == "running" and not guest.busy]
+        are_all_running = len(running_ids) == len(autostarted)
+        if are_all_running and running_ids == self._steady_ids:
+            return
+        self._steady_ids = running_ids if are_all_running else None
+
         for guest in autostarted:
             if self._has_unnoticed_crash(guest, now):
                 self._expectations.expect(self._source, guest.id, now.boot)

@@ -16,13 +16,12 @@ from agent.host.services.guests.guest_files import (
     process_started_s,
     running_lxc_folders,
 )
-from agent.host.services.guests.lxc_stop_requests import REQUEST_VALID_S, StopRequests
+from agent.host.services.guests.lxc_stop_requests import PAYLOAD_PREFIX, REQUEST_VALID_S, StopRequests
 from agent.host.services.process_table import Process, read_text, scan_processes
 from agent.process.event_log import wall_ms
 from agent.process.host_text import host_text
 
 DEFAULT_PATH = "/var/lib/lxc"
-PAYLOAD_PREFIX = "lxc.payload."
 INIT_SEARCHES_MAX = 5
 """Number of process scans after which the init of a container with a custom cgroup stays unknown."""
 _SETTING = re.compile(r"""^[ \t]*lxc\.([\w.]+)[ \t]*=[ \t]*["']?([^"'\r\n]*)""", re.MULTILINE)
@@ -125,7 +124,6 @@ class Lxc:
                 run.pid = init.pid
                 run.started_s = process_started_s(init.pid)
                 run.cgroup = init.guest or ""
-                self._requests.record_start(folder)
 
     def _scan_inits(self, lxc_path: str) -> dict[str, Process]:
         """Returns the oldest process of each container, by the container's folder."""

@@ -51,3 +51,31 @@ def test_stop_request_explains_only_its_own_container(host, program, delay_s, ca
     time.sleep(delay_s)
     host.set_running_containers()
     assert [guest.stop.cause for guest in lxc.read()] == [cause, "unclear"]
+
+
+@pytest.mark.parametrize(
+    ("steps", "cause"),
+    [
+        ("request end request", "requested"),
+        ("end request", "unclear"),  # ExecStop= of the container's unit
+        ("end poll request", "unclear"),
+        ("request end start end", "unclear"),
+        ("end poll start request end", "requested"),
+    ],
+)
+def test_stop_request_counts_only_during_the_latest_run(host, steps, cause):
+    host.create_containers("web")
+    cgroup = host.root / "sys/fs/cgroup/lxc.payload.web"
+    cgroup.mkdir(parents=True)
+    lxc = Lxc(host.root)
+    lxc.read()
+    host.set_running_containers()
+    actions = {
+        "start": cgroup.mkdir,
+        "end": cgroup.rmdir,
+        "poll": lxc.read,
+        "request": lambda: host.run_lxc_command("lxc-stop", "web"),
+    }
+    for step in steps.split():
+        actions[step]()
+    assert [guest.stop.cause for guest in lxc.read()] == [cause]
