@@ -161,14 +161,9 @@ class ImageTurn:
     def failure_advice(self, job: Job, reason: str) -> str | None:
         """Returns the command that undoes a failed update, preferring the services that `reason` names."""
         plan = load(self._folder / PLAN_FILE, UpdatePlan)
-        if (
-            job.args.images is None
-            or job.args.images.rollback
-            or plan is None
-            or not self._state.image_summary
-        ):
+        if job.args.images is None or job.args.images.rollback or plan is None or not plan.begun:
             return None
-        services = [change.service for change in plan.changes]
+        services = [change.service for change in plan.changes if change.service.key in plan.begun]
         named = [each for each in services if any(name in reason for name in (each.key, *each.containers))]
         targets = " ".join(f"{self._context.name}/{service.key}" for service in (named or services)[:3])
         return f"to go back: `qd images rollback {targets}`"

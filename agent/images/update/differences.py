@@ -38,6 +38,8 @@ def find_differences(
     devices = {mapping(device).get("PathOnHost") for device in items(host_config.get("Devices"))}
     if _defined_devices(service) != devices:
         found.append("devices")
+    if bool(service.get("privileged")) != bool(host_config.get("Privileged")):
+        found.append("privileged")
     if not _has_same_networks(project, service, container):
         found.append("networks")
     return found

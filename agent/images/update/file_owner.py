@@ -6,6 +6,8 @@ that user could use the engine anyway. This module reads no file's content.
 
 from __future__ import annotations
 
+import grp
+import logging
 import os
 import pwd
 import stat
@@ -13,6 +15,9 @@ from pathlib import Path
 
 from agent.images.update.plan import ComposeFiles, UpdateError
 from agent.process.host_text import host_text
+from discovery.error_log import log_and_ignore
+
+logger = logging.getLogger(__name__)
 
 _Entries = dict[Path, os.stat_result]
 
@@ -32,7 +37,9 @@ def compose_user(files: ComposeFiles, socket: str) -> int:
     engine = Path(socket).stat()
     if not _may_write(account, engine):
         raise UpdateError(f"its Compose files belong to {host_text(account.pw_name)}, who may not use Docker")
-    trusted_groups = {0, account.pw_gid, engine.st_gid}
+    trusted_groups = {0, engine.st_gid}
+    with log_and_ignore(logger, "looking up a user's private group", KeyError):
+        trusted_groups.add(grp.getgrnam(account.pw_name).gr_gid)
     for path, status in entries.items():
         # In a sticky folder, others can't replace entries. They could still add `.env` to the project's own folder.
         is_sticky_parent = status.st_mode & stat.S_ISVTX and not path.samefile(files.folder) and path.is_dir()

@@ -94,8 +94,10 @@ class UpdatePlan(msgspec.Struct, kw_only=True):
     """Tags for which the registry gave no digest."""
     affected: list[str] = []
     """The units and containers that the changes may disturb: all those of the changed projects."""
+    begun: list[str] = []
+    """Keys of the services whose change is recorded, so that a rollback undoes this change and no earlier one."""
     notes: list[str] = []
-    """Explanations of the containers that this agent can't see."""
+    """Warnings, such as about containers that this agent can't see."""
     error: str | None = None
 
     def masked(self) -> UpdatePlan:

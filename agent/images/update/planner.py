@@ -77,7 +77,8 @@ class Planner:
 
     def _selects(self, pattern: str, found: FoundService) -> bool:
         if not self._request.rollback:
-            return _exists(found) and selects_service([pattern], found.service.names)
+            is_leftover = not (found.is_running or found.service.files or found.service.unit)
+            return _exists(found) and not is_leftover and selects_service([pattern], found.service.names)
         # A whole project is never rolled back: some of its services were last updated long ago.
         return pattern == found.key if found.service.files else pattern in found.service.names
 
@@ -211,7 +212,11 @@ class Planner:
 
     def _skips_rolled_back(self, services: TagGroup, digest: str) -> bool:
         """Holds services back, and returns True, if this is a window and the digest or image id was rolled back."""
-        if not self._request.is_window or digest not in self._records.rolled_back:
+        if digest not in self._records.rolled_back:
+            return False
+        if not self._request.is_window:
+            warning = f"the new image of {services[0].key} was rolled back before"
+            self._plan.notes = list(dict.fromkeys([*self._plan.notes, warning]))
             return False
         self._plan.rolled_back.append(digest)
         self._hold(services, f"the image {short_id(digest)} was rolled back")

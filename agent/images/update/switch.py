@@ -33,6 +33,7 @@ def switch_images(folder: Path, plan: UpdatePlan) -> None:
             members = _verified_members(changes, services, safety)
             _record_start(records, changes)
             store_records(folder, records)
+            plan.begun += [change.service.key for change in changes]
             _recreate(changes, members, safety)
         except UpdateError as error:
             raise UpdateError(f"{some_names(change.service.key for change in changes)}: {error}") from None

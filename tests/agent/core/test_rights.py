@@ -28,6 +28,7 @@ METHODS = {
     "get": ("artifact", "fetch"),
     "logs": ("daemon_log", "service_log", "service_named"),
     "logs NODE/run:ID": ("job_output",),
+    "images update": ("image_plan",),
     "top": ("processes", "own_processes", "usage", "own_usage"),
     "du": ("du", "own_du"),
     "incident": ("mask_secrets",),

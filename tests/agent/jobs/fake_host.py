@@ -12,11 +12,14 @@ from types import SimpleNamespace as Fake
 import msgspec
 
 from agent.exec.remote_command import CommandExit
+from agent.images.update import main as image_main
+from agent.jobs.gate_conditions import UnmetCondition
 from agent.jobs.job_manager import JobManager
 from agent.patches.package_state import Package, Plan, StaleUnits
 from discovery.identity import id_text
 from discovery.lifecycle import State
 from discovery.member import Member
+from tests.agent.images.update.model_engine import PowerCut
 
 CURRENT: ContextVar[FakeHost] = ContextVar("host")
 """The host to which the running task belongs."""
@@ -43,6 +46,12 @@ class FakeCommand:
         host = CURRENT.get()
         plan_file = next((Path(word[7:]) for word in argv if word.startswith("--plan=")), None)
         name = argv[4] if plan_file else argv[0]
+        if image_main.__name__ in argv:
+            name = f"images {argv[4]}"
+            try:
+                host.endings[name] = exited(image_main.run_step(argv[4], Path(argv[5])))
+            except PowerCut:
+                host.endings[name] = exited(None)
         host.note(name)
         folder.mkdir()
         (folder / "name").write_text(name)
@@ -88,7 +97,7 @@ class FakeHealth:
         return unmet
 
     async def unmet_locally(self, state, settle_ms):
-        return await self._host.ask("services", settle_ms)
+        return await self._host.ask("services", settle_ms) or await self.broken(state.services or ())
 
     async def unmet_since_turn(self, state, settle_ms):
         return await self.unmet_locally(state, settle_ms)
@@ -107,6 +116,21 @@ class FakeHealth:
 
     async def problems_elsewhere(self, names):
         return [text for text in self._host.answers.get("elsewhere", []) if text.split()[0] in names]
+
+    def require(self, state, key, *, must_be_healthy):
+        state.services.append(key)
+
+    def alert_names(self, names):
+        return names
+
+    async def broken(self, keys):
+        """Containers with the version `bad` crash."""
+        versions = self._host.containers.versions() if self._host.containers else {}
+        bad = [name for name, version in versions.items() if version == "bad" and f"container:{name}" in keys]
+        return [UnmetCondition(name, "crashing") for name in bad]
+
+    async def log_of_broken(self, keys):
+        return ["FATAL"]
 
     def adopted_units(self):
         return ["adopted.service"]
@@ -136,6 +160,7 @@ class FakeHost:
         self.daemons = []
         self.overlapping = []
         self.planned = {}
+        self.containers = None
         self.health = FakeHealth(self)
 
         # What a test observes.

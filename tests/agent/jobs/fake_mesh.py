@@ -14,6 +14,7 @@ from agent.core.ops.message import new_ulid
 from agent.jobs import (
     host_reboot,
     host_turn,
+    image_turn,
     job_handlers,
     job_manager,
     patch_turn,
@@ -86,7 +87,7 @@ class FakeMesh:
         patch = monkeypatch.setattr
         for module in (host_turn, job_manager, patch_windows, patch_turn, job_handlers):
             patch(module, "wall_ms", lambda: self.now_ms)
-        for module in (host_turn, patch_turn):
+        for module in (host_turn, image_turn, patch_turn):
             patch(module, "RemoteCommand", FakeCommand)
         for module in (host_turn, reboot_blockers):
             patch(module, "working_managers", returning(lambda host: host.blockers["managers"]))

@@ -477,3 +477,28 @@ def test_daemon_has_to_listen_on_its_ports_again(systemd, monkeypatch):
 def test_adopted_units_are_passed_on_so_that_no_patch_restarts_them():
     services = Mock(adopted_units=lambda: ["db.service"])
     assert HealthGate(services, None, None, str).adopted_units() == ["db.service"]
+
+
+@pytest.mark.parametrize(
+    ("fields", "text"),
+    [
+        ({"since_ms": 2000}, ""),
+        ({"since_ms": 2000, "restarts": 3}, "app crashing"),
+        ({"state": "failed"}, "app not running"),
+        ({"since_ms": 2000, "health": "unhealthy"}, "app unhealthy"),
+    ],
+)
+def test_updated_container_is_required_and_explained_by_its_masked_log(fields, text) -> None:
+    async def read_log(service, query):
+        for line in ["FATAL: no login at postgres://app:hunter2@db", *["closing"] * 10]:
+            yield {"at_ms": None, "line": line}
+
+    host = host_with(Service(**{"kind": "container", "name": "app", "state": "running", **fields}))
+    host.configure_mock(read_log=read_log, adopting_daemon=lambda name: None)
+    health = HealthGate(host, no_checks(), Mock(), str)
+    state = TurnState(job="job", began_ms=wall_ms(), services=[], switched=["container:app"])
+    health.require(state, "container:app", must_be_healthy=True)
+    assert [condition.name for condition in asyncio.run(health.unmet_locally(state, 20_000))] == ["app"]
+    assert unmet_text(asyncio.run(health.broken(state.switched))) == text
+    lines = asyncio.run(health.log_of_broken(state.switched))
+    assert "FATAL" in lines[-1] and "hunter2" not in str(lines)

@@ -1,0 +1,166 @@
+"""Tests which services an update or rollback holds back, and why."""
+
+import pytest
+
+from agent.images.tag_checks import load_checks
+from agent.images.update.main import preview
+from agent.images.update.quadlet import is_same_command
+from tests.agent.images.update.model_engine import COMPOSE, sha, tag_of
+
+
+def edit(**keys):
+    return lambda engine: engine.projects["shop"]["app"].update(keys)
+
+
+def label(name, value):
+    return lambda engine: engine.named("shop-app")["Config"]["Labels"].update({name: value})
+
+
+def release(**options):
+    return lambda engine: engine.registry.release("app", "3", **options)
+
+
+def add_finished_migration(engine):
+    engine.add("shop/migrate", "app")
+    engine.stop("shop-migrate")
+
+
+def join_from_another_project(engine):
+    engine.add("blog/web", "web")
+    engine.named("blog-web")["HostConfig"]["NetworkMode"] = "container:shop-app"
+
+
+def join_with_a_pulled_image(engine):
+    engine.add("shop/side", "side", network_mode="service:app")
+    engine.tags[tag_of("side")] = engine.tags[tag_of("app")]
+
+
+def inherit_env_file_label(engine):
+    engine.images[engine.tags[tag_of("app")]]["Config"]["Labels"][f"{COMPOSE}project.environment_file"] = (
+        "/private"
+    )
+
+
+HOLD_BACKS = {
+    "container: variable TOKEN": edit(environment={"TOKEN": "hunter2"}),
+    "container: image": edit(image="registry.test/app:2"),
+    "container: mount /data": edit(volumes=[{"type": "volume", "source": "other", "target": "/data"}]),
+    "container: ports": edit(ports=[{"target": 80, "published": "80"}]),
+    "container: command": edit(command=["serve", "hunter2"]),
+    "container: entrypoint": edit(entrypoint=["sh"]),
+    "container: devices": edit(devices=["/dev/dri:/dev/dri"]),
+    "container: privileged": edit(privileged=True),
+    "container: label auth": edit(labels={"auth": "hunter2"}),
+    "container: networks": edit(network_mode="host"),
+    "container: number of replicas": edit(deploy={"replicas": 2}),
+    "is local": edit(build={"context": "."}),
+    "pull_policy": edit(pull_policy="never"),
+    "is pinned": lambda engine: engine.named("shop-app")["Config"].update(Image=f"app@sha256:{sha()}"),
+    "no longer have this service": lambda engine: engine.projects["shop"].clear(),
+    "neither a Compose service nor a Quadlet": label(f"{COMPOSE}project", ""),
+    "watchtower.enable=false": label("com.centurylinklabs.watchtower.enable", "False"),
+    "monitor-only=true": label("com.centurylinklabs.watchtower.monitor-only", "true"),
+    "not running": lambda engine: engine.stop("shop-app"),
+    "VOLUME changed: /data, /store": release(volumes=["/store"]),
+    "the new image sets the label": release(labels={f"{COMPOSE}project.config_files": "/x"}),
+    "its image sets the label": inherit_env_file_label,
+    "shared with blog-app (not selected)": lambda engine: engine.add("blog/app", "app"),
+    "shared with shop/migrate (held back)": add_finished_migration,
+    "not in the same Compose project": join_from_another_project,
+    "would get another image": join_with_a_pulled_image,
+    "dropped its running image": lambda engine: engine.images.clear(),
+    "can't be checked": lambda engine: engine.registry.tags.clear(),
+}
+
+
+@pytest.mark.parametrize("reason", HOLD_BACKS)
+def test_unsafe_service_is_held_back_with_the_reason_while_others_are_updated(engine, reason):
+    engine.add("shop/app", "app")
+    engine.registry.release("app", "2")
+    HOLD_BACKS[reason](engine)
+    engine.add("shop/db", "db")
+    engine.registry.release("db", "2")
+    before = (engine.named("shop-app")["Id"], engine.tags[tag_of("app")])
+    plan = engine.update("shop", "shop-app")
+    assert reason in (plan.held.get("shop/app") or plan.held["shop-app"])
+    assert "hunter2" not in str(plan)
+    assert (engine.named("shop-app")["Id"], engine.tags[tag_of("app")]) == before
+    assert engine.versions()["shop-db"] == "2"
+
+
+QUADLET_HOLD_BACKS = {
+    "anonymous volume at /data": lambda engine: engine.named("app")["Mounts"][0].update(Name=sha()),
+    "daemon-reload": lambda engine: setattr(engine, "needs_reload", "yes"),
+    "the command of its unit": lambda engine: engine.units["app.service"].insert(2, "--env=A=hunter2"),
+    "`Pull=`": lambda engine: engine.add("app.service", "app", options=["--pull", "newer"]),
+    "variable TOKEN": lambda engine: (engine.folder / "env").write_text("TOKEN=hunter2"),
+}
+
+
+@pytest.mark.parametrize("reason", QUADLET_HOLD_BACKS)
+def test_unsafe_quadlet_is_held_back(engine, reason):
+    engine.is_podman = True
+    (engine.folder / "env").write_bytes(b"# caf\xe9=1\r\n  PATH=/bin\r\n")
+    engine.add("app.service", "app", options=["--env-file", str(engine.folder / "env")])
+    assert engine.update("app").held == {}
+    QUADLET_HOLD_BACKS[reason](engine)
+    engine.registry.release("app", "2")
+    plan = engine.update("app")
+    assert reason in plan.held["app.service"] and "hunter2" not in str(plan)
+    assert engine.versions() == {"app": "1"}
+
+
+def test_variables_in_the_command_of_a_unit_match_their_values():
+    assert is_same_command("run -p ${PORT}:80 $MORE a$$b", ["run", "-p", "81:80", "a$b"])
+    assert not is_same_command("run -p ${PORT}:80", ["run", "-p", "81:90"])
+
+
+def test_preview_changes_nothing(engine):
+    engine.add("shop/app", "app")
+    engine.registry.release("app", "2")
+    changes = engine.changes
+    plan = preview(engine.request("shop/*", "shpo"))
+    assert ([change.service.key for change in plan.changes], plan.unmatched) == (["shop/app"], ["shpo"])
+    assert (engine.changes, list(engine.folder.iterdir())) == (changes, [])
+
+
+def test_release_for_another_architecture_restarts_nothing(engine):
+    engine.add("shop/app", "app")
+    engine.registry.release("app", "1", arm=2)
+    assert engine.update().changes == []
+    assert load_checks(engine.folder / "images")[tag_of("app")].identical_ids == (
+        engine.named("shop-app")["Image"],
+    )
+
+
+def test_host_with_the_latest_image_is_not_downgraded_to_that_of_earlier_hosts(engine):
+    engine.registry.release("app", "1")
+    earlier = dict(engine.registry.tags)
+    engine.registry.release("app", "2")
+    engine.add("shop/app", "app")
+    assert "already runs" in engine.update(digests=earlier).held["shop/app"]
+
+
+def test_only_an_operator_installs_a_rolled_back_image_again(engine):
+    engine.add("shop/app", "app")
+    engine.registry.release("app", "2")
+    engine.update()
+    engine.update("shop/app", rollback=True)
+    for arm in (1, 2):
+        engine.registry.release("app", "2", arm=arm)
+        assert "was rolled back" in engine.update(is_window=True).held["shop/app"]
+    assert "was rolled back before" in engine.update().notes[0]
+    assert engine.versions() == {"shop-app": "2"}
+
+
+def test_impossible_rollback_names_the_cause(engine):
+    engine.add("shop/app", "app")
+    first = engine.tags[tag_of("app")]
+    assert engine.update("shop/app", rollback=True).held == {"shop/app": "no previous image is recorded"}
+    engine.registry.release("app", "2")
+    engine.update()
+    assert engine.update("shop", rollback=True).unmatched == ["shop"]
+    del engine.images[first]
+    assert "was removed" in engine.update("shop/app", rollback=True).held["shop/app"]
+    (engine.folder / "images/updates.json").write_text("{")
+    assert "is damaged" in engine.update("shop/app", rollback=True).error

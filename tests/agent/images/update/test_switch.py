@@ -1,0 +1,121 @@
+"""Interrupts updates and rollbacks before each of their changes, and checks what is kept for a rollback."""
+
+import contextlib
+import itertools
+import math
+import random
+
+import pytest
+
+from tests.agent.images.update.model_engine import ModelEngine, PowerCut, Registry, install, tag_of
+
+STEPS = ("prepare", "switch", "confirm")
+NO_PASS = STEPS[:2]
+
+
+def start_services(engine):
+    """Starts services with the image `app`, and returns their keys."""
+    if engine.is_podman:
+        engine.add("app.service", "app")
+        return ["app.service"]
+    engine.add("shop/app", "app")
+    engine.add("shop/side", "side", network_mode="service:app")
+    engine.add("blog/app", "app")
+    return ["shop/app", "blog/app"]
+
+
+def assert_runs(engine, version, volumes):
+    expected = (
+        {"app": version} if engine.is_podman else {"shop-app": version, "blog-app": version, "shop-side": "1"}
+    )
+    assert engine.versions() == expected
+    assert engine.volumes() == volumes
+    app = engine.named("app") or engine.named("shop-app")
+    assert engine.tags[tag_of("app")] == app["Image"]
+    if not engine.is_podman:
+        assert engine.named("shop-side")["HostConfig"]["NetworkMode"] == f"container:{app['Id']}"
+
+
+@pytest.mark.slow_variants
+@pytest.mark.parametrize("recovery", ["resume", "new job", "window"])
+@pytest.mark.parametrize("kind", [{}, {"renames_old": True}, {"is_podman": True}], ids=str)
+def test_update_that_is_cut_at_any_step_is_finished_and_can_be_rolled_back(
+    tmp_path, monkeypatch, kind, recovery
+):
+    install(monkeypatch, lambda: engine)
+    for cut in itertools.count(1):
+        engine = ModelEngine(Registry(), tmp_path / str(cut), **kind)
+        keys = start_services(engine)
+        volumes = engine.volumes()
+        engine.registry.release("app", "2")
+        engine.cut_at = engine.changes + cut
+        with contextlib.suppress(PowerCut):
+            engine.update(*keys)
+            break
+        steps = STEPS[STEPS.index(engine.step) :] if recovery == "resume" else STEPS
+        plan = engine.update(*keys, steps=steps, is_window=recovery == "window")
+        assert (plan.error, plan.held) == (None, {}), cut
+        assert_runs(engine, "2", volumes)
+        engine.update(*keys, rollback=True)
+        assert_runs(engine, "1", volumes)
+    assert cut > 12
+
+
+@pytest.mark.parametrize("seed", range(21))
+def test_rollback_after_any_history_of_cuts_and_failures_restores_the_last_good_image(engine, seed):
+    rng = random.Random(seed)
+    engine.is_podman = seed % 3 == 0
+    engine.renames_old = seed % 3 == 1
+    keys = start_services(engine)
+    volumes = engine.volumes()
+    for number in range(7):
+        engine.registry.release("app", f"bad {number}")
+        # The first update completes, so that each service has a previous image.
+        engine.cut_at = engine.changes + rng.randrange(1, 30) if number else math.inf
+        with contextlib.suppress(PowerCut):
+            plan = engine.update(*keys, steps=NO_PASS, rollback=number > 0 and rng.random() < 0.3)
+            assert (plan.error, plan.held) == (None, {})
+    engine.cut_at = math.inf
+    engine.update(*keys, rollback=True)
+    assert_runs(engine, "1", volumes)
+
+
+def test_previous_image_is_kept_per_project_and_only_saved_images_are_removed(engine):
+    engine.add("shop/app", "shop")
+    engine.add("blog/app", "blog")
+    engine.tags["mine:1"] = engine.tags[tag_of("blog")]
+    for version in "23":
+        engine.registry.release("shop", f"shop {version}")
+        engine.registry.release("blog", f"blog {version}")
+        engine.update()
+    assert sorted(image["RootFS"][0] for image in engine.images.values()) == [
+        "1",
+        "blog 2",
+        "blog 3",
+        "shop 2",
+        "shop 3",
+    ]
+    assert engine.tags["mine:1"] in engine.images
+    for _ in range(2):
+        engine.update("shop/app", rollback=True)
+        assert engine.versions() == {"shop-app": "shop 2", "blog-app": "blog 3"}
+
+
+def test_image_that_breaks_after_passing_does_not_become_the_previous_image(engine):
+    engine.add("shop/app", "app")
+    for version in "23":
+        engine.registry.release("app", version)
+        engine.update()
+        engine.named("shop-app")["State"]["Status"] = "restarting"
+    engine.update("shop/app", rollback=True)
+    assert engine.versions() == {"shop-app": "1"}
+
+
+def test_file_that_is_edited_after_the_download_stops_the_switch(engine):
+    engine.add("shop/app", "app")
+    engine.registry.release("app", "2")
+    engine.update(steps=["prepare"])
+    engine.projects["shop"]["app"]["user"] = "7"
+    plan = engine.update(steps=["switch"])
+    assert (plan.error, plan.begun) == ("shop/app: its files differ from its running container: user", [])
+    assert engine.tags[tag_of("app")] == engine.named("shop-app")["Image"]

@@ -1,0 +1,156 @@
+"""Plays image jobs on three hosts, with the real job manager and update steps on a model of Docker."""
+
+import random
+
+import msgspec
+import pytest
+
+from agent.core.lists.jobs import ListedJob, job_problems
+from agent.core.lists.problem import Rank
+from agent.core.ops.job_args import ImageArgs, JobArgs
+from agent.patches.package_state import Plan, StaleUnits
+from agent.spec.compat import needed_levels
+from discovery import levels
+from discovery.errors import LocalError
+from tests.agent.images.update.model_engine import ModelEngine, Registry, install
+from tests.agent.jobs.fake_host import CURRENT
+from tests.agent.jobs.fake_mesh import PATCH, RUN
+from tests.agent.jobs.test_job_handlers import refusal_of_job
+from tests.agent.jobs.test_patch_windows import apply_spec, run_until
+from tests.agent.jobs.test_window_plan import entry
+
+UPDATE = {"images": ImageArgs(["shop"])}
+ROLLBACK = {"images": ImageArgs(["shop/app"], rollback=True)}
+
+
+@pytest.fixture(autouse=True)
+def registry(mesh, monkeypatch):
+    made = Registry()
+    install(monkeypatch, lambda: CURRENT.get().containers)
+    for host in mesh.hosts:
+        host.containers = ModelEngine(made, host.context.folder.path)
+        host.containers.add("shop/app", "app")
+    made.release("app", "2")
+    return made
+
+
+def versions(mesh):
+    return [host.containers.versions().get("shop-app") for host in mesh.hosts]
+
+
+def problems(mesh):
+    return [next(job_problems(msgspec.convert(row, ListedJob))) for row in mesh.running[0].manager.rows()]
+
+
+def test_failed_update_stops_alerts_and_mutes_its_service_until_the_rollback(mesh, host, registry):
+    registry.release("app", "bad")
+    mesh.play(UPDATE, "a b c", seconds=45)
+    assert versions(mesh) == ["bad", "1", "1"]
+    assert host.result["reason"] == "shop-app crashing; to go back: `qd images rollback a/shop/app`"
+    (problem,) = problems(mesh)
+    assert (problem.rank, problem.details[-1]) == (Rank.FAILING, "FATAL")
+    assert mesh.hosts[1].manager.turns().services == {(host.id, "shop-app")}
+
+    mesh.change(retries={host.id: 1})
+    mesh.run(45)
+    assert mesh.row["state"] == "failed"
+    mesh.play(UPDATE, "a b c", seconds=45)
+    assert versions(mesh) == ["bad", "1", "1"]
+    mesh.play(ROLLBACK, seconds=10)
+    assert versions(mesh) == ["1", "1", "1"]
+    assert [problem.rank for problem in problems(mesh)] == [Rank.HEALTHY] * 3
+    assert not mesh.hosts[1].manager.turns().services
+
+
+@pytest.mark.parametrize("end", ["cancel", "an hour"])
+def test_broken_service_alerts_itself_once_the_job_no_longer_covers_it(mesh, host, registry, end):
+    registry.release("app", "bad")
+    mesh.play(UPDATE, seconds=45)
+    if end == "cancel":
+        mesh.change(wanted="cancelled")
+    mesh.run(1 if end == "cancel" else 3600)
+    assert not any(host.manager.turns())
+
+
+@pytest.mark.parametrize(("step", "version"), [("images prepare", "1"), ("images switch", "2")])
+def test_cancel_leaves_a_host_untouched_or_lets_it_finish(mesh, host, step, version):
+    mesh.start(UPDATE, "a b")
+    mesh.run_to(host, step)
+    mesh.change(wanted="cancelled")
+    mesh.run(20)
+    assert versions(mesh) == [version, "1", "1"]
+
+
+def test_failed_update_blocks_windows_and_its_rollback_is_skipped_on_every_host(mesh, registry):
+    registry.release("app", "bad")
+    apply_spec(mesh, images='["shop"]', packages="false", reboot='"always"', batch="3")
+    mesh.play(UPDATE, "c", seconds=80)
+    assert len(mesh.jobs) == 1
+    mesh.play(ROLLBACK, "c", seconds=40)
+    assert (mesh.row["window"], mesh.row["state"], versions(mesh)) == ("night", "done", ["1"] * 3)
+    registry.release("app", "3")
+    run_until(mesh, 340)
+    assert versions(mesh) == ["3"] * 3
+    assert [host["batch"] for host in mesh.row["hosts"]] == [1, 2, 3]
+    assert not {"prepare", "drain", "reboot"} & {step for _, step in mesh.log}
+    assert problems(mesh)[0].details[0] == "a: updated: shop/app 1 → 3"
+
+
+def test_window_with_packages_drains_only_the_hosts_that_upgrade(mesh):
+    _, b, c = mesh.hosts
+    b.plan = Plan()
+    b.stale = StaleUnits({})
+    c.plan = Plan(cause="unsupported")
+    apply_spec(mesh, images='["shop"]')
+    mesh.run(120)
+    assert (mesh.row["done"], versions(mesh)) == (3, ["2"] * 3)
+    assert mesh.order_of("drain") == mesh.order_of("upgrade") == "a"
+
+
+def test_registry_error_fails_a_manual_job_and_is_reported_by_a_window(mesh, host, registry):
+    registry.tags.clear()
+    apply_spec(mesh, images='["shop"]', packages="false")
+    mesh.play(UPDATE, seconds=10)
+    assert host.outcome[:2] == ("failed", "refused")
+    mesh.run(70)
+    assert "a source failed" in problems(mesh)[0].title
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_all_hosts_get_one_image_despite_releases_restarts_power_cuts_and_retries(mesh, registry, seed):
+    rng = random.Random(seed)
+    volumes = [host.containers.volumes() for host in mesh.hosts]
+    mesh.start(UPDATE, " ".join(rng.sample("abc", 3)))
+    for number in range(200):
+        mesh.run(rng.uniform(0.1, 3))
+        host = rng.choice(mesh.hosts)
+        event = rng.choice(["release", "restart", "cut"]) if number < 20 else None
+        if event == "release":
+            registry.release("app", f"v{number}")
+        elif event == "restart":
+            host.restart_agent(is_clean=False)
+        elif event == "cut":
+            host.containers.cut_at = host.containers.changes + rng.randrange(1, 15)
+        row = mesh.row
+        if row["state"] == "done":
+            break
+        mesh.change(retries={each["node_id"]: each["retries"] + each["failed"] for each in row["hosts"]})
+    assert mesh.row["done"] == 3
+    (version,) = set(versions(mesh))
+    assert version not in ("1", None)
+    assert [host.containers.volumes() for host in mesh.hosts] == volumes
+
+
+def test_image_job_is_refused_while_any_live_host_is_older(mesh, host):
+    assert refusal_of_job(host, **UPDATE) is None
+    assert refusal_of_job(host, **UPDATE, **RUN) == "malformed"
+    mesh.hosts[2].set_record(level=6)
+    assert refusal_of_job(host, **UPDATE, batches=[[host.id]]) == "old_build"
+    assert "images" not in msgspec.to_builtins(JobArgs(batches=[[host.id]], until_ms=1, **PATCH))
+
+
+@pytest.mark.parametrize(("key", "value"), [("images", '["a/b/c"]'), ("packages", "false")])
+def test_new_keys_of_a_window_are_validated_and_need_the_new_version(key, value):
+    assert list(needed_levels(f"[[patch]]\n{key} = {value}")) == [(levels.SPEC_0_7, f"`{key}` in [[patch]]")]
+    with pytest.raises(LocalError, match=key):
+        entry(**{key: value})
