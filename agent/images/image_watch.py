@@ -36,7 +36,7 @@ from agent.process.ticker import tick
 logger = logging.getLogger(__name__)
 
 POLL_INTERVAL_S = 600.0
-LIST_WAIT_S = 4.0
+LIST_WAIT_S = IMAGES.timeout_s - 2
 BRIEF_MAX_AGE_S = 10.0
 """Time for which the host page's requests reuse a list of containers."""
 CHECK_TIMEOUT_S = IMAGES.refresh_s - READ_TIMEOUT_S - 10

@@ -19,6 +19,7 @@ from agent.images.reference import ImageReference, parse_reference
 from discovery.errors import Refused
 
 Origin = Literal["registry", "pinned", "local"]
+CONCURRENT_INSPECTIONS = 8
 RUNNING_STATES = ("running", "paused", "restarting")
 
 
@@ -71,16 +72,19 @@ def list_running() -> list[RunningImage]:
 
 async def running_images(engine: DockerApi) -> list[RunningImage]:
     """Lists the running containers of one engine. Raises Refused or Unreachable."""
-    inspections: dict[str, Mapping[str, object]] = {}
-    images = []
+    by_image: dict[str, list[Container]] = {}
     for container in await inspect_all(engine):
-        if container.state.get("Status") not in RUNNING_STATES:
-            continue
-        image_id = str(container.details.get("Image") or "")
-        if image_id not in inspections:
-            inspections[image_id] = await inspect_image(engine, image_id)
-        images.append(await describe_image(container, inspections[image_id]))
-    return images
+        if container.state.get("Status") in RUNNING_STATES:
+            by_image.setdefault(str(container.details.get("Image") or ""), []).append(container)
+    slots = asyncio.Semaphore(CONCURRENT_INSPECTIONS)
+
+    async def describe_users(image_id: str) -> list[RunningImage]:
+        async with slots:
+            image = await inspect_image(engine, image_id)
+            return [await describe_image(container, image) for container in by_image[image_id]]
+
+    groups = await asyncio.gather(*map(describe_users, by_image))
+    return [image for group in groups for image in group]
 
 
 async def inspect_image(engine: DockerApi, name: str) -> Mapping[str, object]:

@@ -216,7 +216,7 @@ def test_agent_of_a_user_checks_rootless_containers(lab: ImageLab) -> None:
     host = lab.hosts[0]
     # The test hosts lack `newuidmap`, which Podman needs only for a range of user ids.
     host.output(f"sed -i /^{USER}:/d /etc/subuid /etc/subgid; loginctl enable-linger {USER}")
-    host.output(f"podman login -u {LOGIN} -p {PASSWORD} {PRIVATE}; rm -r ~/.docker", USER)
+    host.output(f"rm -rf ~/.docker; podman login -u {LOGIN} -p {PASSWORD} {PRIVATE}", USER)
     host.output(f"podman run -d --network none --name notes {PRIVATE}/blog", USER)
     host.output("systemctl --user start podman.socket", USER)
     lab.registry.release("blog", 3)

@@ -32,5 +32,6 @@ IMAGES = ListSpec(
     ListedImage,
     "running containers, and whether their images have an update",
     identity=("node_id", "name", "image"),
+    timeout_s=10,
     refresh_s=CHECK_BUDGET_S + 130,
 )
