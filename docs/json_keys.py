@@ -275,6 +275,15 @@ ANSWERS: dict[str, Answer] = {
             "dry_run": "true",
         },
     ),
+    "images update --dry-run": Answer(
+        "`qd images update` and `qd images rollback`, with `--dry-run`",
+        MANY,
+        {
+            "changes": "the services that would change: name → versions; null if the host's plan is unknown",
+            "held_back": "the services that are held back: name → reason",
+        },
+        like="reboot --dry-run",
+    ),
     "append": Answer("`qd append`", MANY, {"chain": "the chain that has the record now"}, like="uncordon"),
     "apply": Answer(
         "`qd apply`, `qd edit`, `qd checks add`, `remove`, `pause` and `resume`",

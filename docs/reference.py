@@ -254,7 +254,7 @@ def taken(kind: types.Type) -> str:
             return "text"
         case types.LiteralType():
             return ", ".join(f"`{value}`" for value in kind.values)
-        case types.ListType():
+        case types.ListType() | types.VarTupleType():
             most = f", {kind.max_length} at most" if kind.max_length else ""
             return f"list of {taken(kind.item_type)}{most}"
         case types.DictType():

@@ -304,7 +304,8 @@ class HostTurn:
         if job.args.images is None:
             return skip_reason
 
-        await self._report_activity("downloading")
+        if not job.args.images.rollback:
+            await self._report_activity("downloading")
         await self._images.prepare(job, self._jobs())
         state.reason = None
         if state.image_work is not None:

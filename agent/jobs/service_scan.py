@@ -131,7 +131,7 @@ async def find_idle_units(stopped_units: Collection[str]) -> set[str]:
 async def read_recent_log(host: HostServices, key: str) -> list[str]:
     """Returns the last log lines of the unit or container `key`, masked for a notification. Empty on errors.
 
-    A notification quotes only a few lines, so the line that best explains a failure is repeated at the end.
+    A notification quotes only a few lines, so the line that best explains a container's failure is repeated at the end.
     """
     kind, _, name = key.partition(":")
     service = FoundService("unit" if kind == "unit" else "container", name)
@@ -140,6 +140,8 @@ async def read_recent_log(host: HostServices, key: str) -> list[str]:
         async with asyncio.timeout(READ_TIMEOUT_S):
             lines = [line async for line in host.read_log(service, LogQuery(limit=LINES_READ))]
     texts: list[str] = [mask(Source.QUOTED_LOG, line["line"]) for line in lines]
+    if kind == "unit":
+        return texts  # a unit's log includes earlier runs, and its reason already quotes the cause
     cause = cause_line((line["at_ms"], line["line"]) for line in lines)
     if cause and not any(cause in text for text in texts[-OUTPUT_LINES:]):
         texts.append(f"likely cause: {cause}")

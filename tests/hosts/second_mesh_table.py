@@ -267,6 +267,7 @@ ACTIONS = (
         clean_up=until(jobs_are_over, "the job ends"),
     ),
     Action("job", "qd patch shop-2 --settle 0", jobs_are_over, "patch", changes=field_of("jobs", "id"), variant="patch"),
+    Action("job", "qd images update shop-2 --settle 0", jobs_are_over, changes=field_of("jobs", "id"), variant="images"),
     Action(
         "job", None, jobs_are_over, "images_update", "images", "kiosk", changes=field_of("jobs", "id"),
         prepare=start_container, clean_up=remove_container, variant="images_update",

@@ -92,7 +92,6 @@ def phone(receivers: Receivers) -> Phone:
 def images(lab: ImageLab, *words: str, status: int = 0) -> str:
     done = lab.operator.qd("images", *words)
     output = done.stdout + done.stderr
-    print(words, output)
     assert done.returncode == status, output
     return output
 
@@ -158,7 +157,6 @@ def test_bad_image_stops_at_the_first_host_alerts_once_and_is_rolled_back(
     assert "rolled back: shop/app 4 → 2" in images(lab, "rollback", "web-1/shop/app", *FAST)
     assert_shop_runs(lab, "2", "2")
     phone.wait_for("was recovered by job")
-    print(phone.texts())
     assert len(phone.texts()) == 2
 
 
@@ -232,7 +230,6 @@ def test_quadlet_is_updated_and_rolled_back_after_a_crash(lab: ImageLab, phone: 
     assert version(host, "wiki", "podman") == "2"
     host.output("podman exec wiki ls /data/mine")
     phone.wait_for("was recovered by job")
-    print(phone.texts())
     assert len(phone.texts()) == 2
 
     host.output("sed -i s/A=b/A=x/ /etc/containers/systemd/wiki.container; systemctl daemon-reload")
@@ -259,3 +256,15 @@ def test_update_finishes_after_a_fault_while_compose_replaces_the_container(
     lab.operator.kill_begun()
     assert_shop_runs(lab, number, "2")
     assert len(host.output("docker images -q localhost/qd-before/shop/app").split()) == 1
+
+
+def test_container_that_the_spec_manages_is_updated(lab: ImageLab) -> None:
+    lab.operator.write(
+        "fleet.toml", '[[daemon]]\nname = "store"\ncontainer = "shop-db-1"\non = "node=web-1"\n'
+    )
+    lab.operator.output("qd apply fleet.toml --yes")
+    wait_until(lambda: "running" in lab.operator.qd("daemons").stdout, "the container is adopted", 60, 2)
+    lab.registry.release("db", 3)
+    images(lab, "update", "web-1/shop/db", *FAST)
+    assert version(lab.hosts[0], "shop-db-1") == "3"
+    lab.hosts[0].output("docker exec shop-db-1 ls /data/mine")

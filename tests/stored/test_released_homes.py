@@ -173,6 +173,7 @@ def answers(opened: OpenedHome, tmp_path_factory: pytest.TempPathFactory) -> dic
             "top": ("top",),
             "status": ("status",),
             "reboot --dry-run": ("reboot", "n1", "--dry-run"),
+            "images update --dry-run": ("images", "update", "n1", "--dry-run"),
             "init": ("init", "--mesh", "other"),
             "run": ("run", "--json", "--rolling", "--settle", "0", "n1", "--", "true"),
             "copy": (

@@ -63,6 +63,7 @@ class Mesh:
         self.meshes: dict[str, AlertMeshRow] = {}
         self.overdue: set[str] = set()
         self.turns: set[str] = set()
+        self.updated_services: set[tuple[str, str]] = set()
         """Hosts that have their turn in a job."""
         self.reasons: dict[int, str] = {}
         """Reasons of degraded nodes."""
@@ -194,7 +195,7 @@ class Mesh:
     def _read_rows(self) -> None:
         tracker, now = self.tracker, self.now
         nodes = self.states if tracker.wants_every_row or tracker.wants_metrics(now) else self._changed
-        tracker.muting.set_turns(self.turns, now, self.overdue)
+        tracker.muting.set_turns(self.turns, now, self.overdue, self.updated_services)
         tracker.put_fleet([self._row(node) for node in nodes], (), self.planned, now)
         self._changed = set()
         if self.now_s >= self._next_poll_s:

@@ -77,3 +77,12 @@ def test_dependency_that_has_long_been_failing_hides_no_new_failure():
     mesh.titles(400)
     mesh.daemons = [*DEPENDENTS, DATABASE]
     assert mesh.titles(65) == ["a: service failed: app on n2"]
+
+
+def test_image_job_mutes_only_its_own_services_and_only_while_it_covers_them():
+    mesh = Mesh(contacts="a")
+    mesh.updated_services = {(about(2)["node_id"], "app")}
+    mesh.daemons = [container("app"), container("mail")]
+    assert mesh.titles(120) == ["a: service failed: mail on n2"]
+    mesh.updated_services = set()
+    assert mesh.titles(120) == ["a: service failed: app on n2"]

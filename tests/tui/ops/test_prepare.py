@@ -15,6 +15,7 @@ from agent.views.registry import parse_locator
 from discovery.errors import QuarterdeckError, Refused
 from discovery.levels import LEVEL, PATCHING, SETTLING
 from tests.tui.console.fake_client import row
+from tui.exit_codes import status_of
 from tui.model.ops.job_plan import JobOptions
 from tui.ops.prepare import (
     AlertOperation,
@@ -28,6 +29,7 @@ from tui.ops.prepare import (
     prepare,
     read_details,
 )
+from tui.ops.prepare.images import image_fields
 
 PATCH = {"patch": {"security": False}}
 OLD = {"level": SETTLING - 1}
@@ -204,3 +206,36 @@ def test_filter_by_kind_names_only_the_hosts_that_their_kind_excludes(other):
 def test_operation_without_an_effect_says_why(verb, host, effect):
     forecast = prepared(NodeOperation(verb, ["b"]), {"b": host}).forecast
     assert effect in dict(forecast.lines)["b"]
+
+
+IMAGE_PLAN = {"changes": {}, "held": {}, "unmatched": [], "notes": []}
+
+
+@pytest.mark.parametrize(
+    ("hosts", "plan", "rollback", "status", "text"),
+    [
+        ({"a": {"restriction": "read_only"}}, {}, False, 4, "read-only"),
+        ({"c": {"level": 6}}, {}, False, 1, "c runs an older version"),
+        ({}, {"unmatched": ["shop/app"]}, False, 2, "no such project"),
+        ({}, {"held": {"shop/app": "no previous image"}}, True, 1, "no previous image"),
+    ],
+)
+def test_impossible_image_job_is_refused_before_it_starts(hosts, plan, rollback, status, text):
+    operation = job("a", image_fields({"a": ["shop/app"]}, rollback=rollback), is_named=True)
+    with pytest.raises(QuarterdeckError, match=text) as raised:
+        prepare(operation, view_of(hosts), Details(image_plans={"a": IMAGE_PLAN | plan}), HostChoice())
+    assert status_of(raised.value) == status
+
+
+def test_image_preview_names_changes_and_hold_backs_and_accepts_hosts_without_the_project():
+    plans = {
+        "b": IMAGE_PLAN | {"changes": {"shop/app": "1 → 2"}, "held": {"shop/db": "pinned"}},
+        "c": IMAGE_PLAN | {"unmatched": ["shop"]},
+    }
+    operation = job("bc", image_fields({"b": ["shop"], "c": ["shop"]}, rollback=False))
+    lines = prepare(operation, view_of({}), Details(image_plans=plans), HostChoice()).forecast.lines
+    assert lines == (
+        ("b", "updates shop/app 1 → 2"),
+        ("b", "held back: shop/db: pinned"),
+        ("c", "nothing to update"),
+    )
