@@ -180,7 +180,7 @@ class FailedServices:
             self._poll_containers(containers_ns, now, force), self._poll_units(units_ns, now, force)
         )
         # Guests are read last, so that a guest is known to be down when its unit is seen as failed.
-        guests = await self._host_services.failed_guests()
+        guests = await self._host_services.failed_guests(force=force or any(unit.bad for unit in self._units))
         failed = self._host_services.without_duplicate_alerts([*self._units, *self._containers, *guests])
         return [
             row for row in failed if self._host_services.daemon_of(FoundService(row.kind, row.name)) is None

@@ -300,9 +300,9 @@ class HostServices:
         failed = await self._containers.failed(force=force)
         return self._failing.evaluate(failed, time.monotonic(), ("container",))
 
-    async def failed_guests(self) -> list[Service]:
+    async def failed_guests(self, *, force: bool = True) -> list[Service]:
         """Returns the guests that should be running but aren't, or that have a note."""
-        return self._failing.evaluate(await self._guests.failed(), time.monotonic(), ("guest",))
+        return self._failing.evaluate(await self._guests.failed(force=force), time.monotonic(), ("guest",))
 
     def moved_guests(self) -> set[str]:
         """Returns the ids of the guests that have migrated to another host, as of the last reading."""

@@ -40,7 +40,9 @@ def list_containers() -> list[Container]:
 
     async def read() -> list[Container]:
         found = await running_engines()
-        return [container for engine in found.engines for container in await inspect_all(engine)]
+        return [
+            container for engine in found.engines for container in await inspect_all(engine, complete=True)
+        ]
 
     return asyncio.run(read())
 

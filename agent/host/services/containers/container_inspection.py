@@ -18,6 +18,13 @@ from discovery.member import addr_text
 PUBLISHED_MAX = 32
 """Maximum number of published ports whose addresses are listed. A container can publish a large range."""
 STORAGE_ID = re.compile(r"[0-9a-f]{64}")
+CONCURRENT_REQUESTS = 25
+MONITORED_KEYS = ("Created", "Dependencies", "GraphDriver", "Image", "Mounts", "RestartCount", "State")
+"""Keys that `inspect_all` keeps. A complete inspection takes 30 kB, and the heap never quite shrinks after a peak."""
+MONITORED_SETTINGS = {
+    "Config": ("AttachStdout", "Image", "Labels", "StopSignal", "Tty"),
+    "HostConfig": ("AutoRemove", "LogConfig", "NetworkMode", "PidMode", "PortBindings", "RestartPolicy"),
+}
 
 
 class Container(NamedTuple):
@@ -27,7 +34,7 @@ class Container(NamedTuple):
     id: str
     name: str
     details: Mapping[str, object]
-    """Complete JSON response of the engine's inspect endpoint, as `docker inspect` prints it."""
+    """JSON response of the engine's inspect endpoint, as `docker inspect` prints it. `inspect_all` omits parts."""
 
     @property
     def state(self) -> Mapping[str, object]:
@@ -148,14 +155,32 @@ class Container(NamedTuple):
         return None if rules.policies is None else self.policy in rules.policies
 
 
-async def inspect_all(engine: DockerApi) -> list[Container]:
+async def inspect_all(engine: DockerApi, *, complete: bool = False) -> list[Container]:
+    """Inspects all containers of an engine. Without `complete`, `details` has only what monitoring reads."""
     ids = [
         str(container["Id"])
         for container in await engine.get("/containers/json", all="1") or ()
         if isinstance(container, dict) and container.get("Id")
     ]
-    containers = await asyncio.gather(*(inspect_container(engine, id_) for id_ in ids))
+    slots = asyncio.Semaphore(CONCURRENT_REQUESTS)
+
+    async def inspect(container_id: str) -> Container | None:
+        async with slots:
+            container = await inspect_container(engine, container_id)
+        if container is None or complete:
+            return container
+        return container._replace(details=_monitored_details(container.details))
+
+    containers = await asyncio.gather(*map(inspect, ids))
     return [container for container in containers if container is not None]
+
+
+def _monitored_details(details: Mapping[str, object]) -> dict[str, object]:
+    kept = {key: details.get(key) for key in MONITORED_KEYS}
+    for section, keys in MONITORED_SETTINGS.items():
+        settings = mapping(details.get(section))
+        kept[section] = {key: settings.get(key) for key in keys}
+    return kept
 
 
 async def inspect_container(engine: DockerApi, name: str) -> Container | None:

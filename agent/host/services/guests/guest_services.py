@@ -49,11 +49,12 @@ class Guests:
         await self._refresh()
         return Report(self.last_rows(), unread=self.unread())
 
-    async def failed(self) -> list[Service]:
-        """Returns the guests that have failed, or that have a note."""
+    async def failed(self, *, force: bool = True) -> list[Service]:
+        """Returns the guests that have failed, or that have a note. Without `force`, a recent quiet reading is reused."""
         if time.monotonic() - self._detected_at >= DETECT_INTERVAL_S:
             await self._detect()
-        await self._refresh()
+        if force or any(watch.is_due for watch in self._watches.values()):
+            await self._refresh()
         if not any(watch.has_problems for watch in self._watches.values()):
             return []
         return [row for row in self.last_rows() if row.bad or row.note]

@@ -30,6 +30,8 @@ logger = logging.getLogger(__name__)
 
 LIST_TIMEOUT_S = 2.0
 """Time to wait for a hypervisor's files. After a timeout, the host's other services are still shown."""
+QUIET_FRESH_S = 15.0
+"""Time for which a reading without problems is reused, so that every second poll is skipped."""
 
 
 def current_moment() -> Moment:
@@ -85,6 +87,12 @@ class HypervisorWatch:
     @property
     def has_problems(self) -> bool:
         return any(map(self.expected.may_have_problem, self.reading.value))
+
+    @property
+    def is_due(self) -> bool:
+        """True if the last reading is old, or left something to follow up."""
+        is_old = time.monotonic() - self.reading.read_at >= QUIET_FRESH_S
+        return is_old or self.has_problems or any(map(self.expected.is_undecided, self.reading.value))
 
     def row(self, guest: Guest) -> Service:
         """Returns a guest's service row as of the last successful read."""

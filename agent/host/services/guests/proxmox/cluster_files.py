@@ -48,10 +48,12 @@ def _read(path: str) -> str | None:
     except FileNotFoundError:
         return None
     try:
-        content = b"".join(iter(lambda: os.read(descriptor, READ_BYTES), b""))
+        chunks = [os.read(descriptor, READ_BYTES)]
+        while len(chunks[-1]) == READ_BYTES:
+            chunks.append(os.read(descriptor, READ_BYTES))
     finally:
         os.close(descriptor)
-    return host_text(content).removeprefix("\ufeff")
+    return host_text(b"".join(chunks)).removeprefix("\ufeff")
 
 
 class _CachedFile(Generic[T]):

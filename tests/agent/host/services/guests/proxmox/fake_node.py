@@ -14,6 +14,7 @@ NODE = "pve1"
 MOUNTS = """
 mount -t overlay -o "lowerdir=$0/mount-points:/etc" overlay /etc
 mount --bind "$0/etc/pve" /etc/pve
+mount -t overlay -o "lowerdir=$0/var/lib:/var/lib" overlay /var/lib
 mount --bind "$0/run" /run
 mount --bind "$0/var/log" /var/log
 exec "$@"
@@ -76,7 +77,7 @@ class FakeNode:
         self._counter = itertools.count(1)
         self._running_tasks: list[str] = []
         self._finished_tasks: list[str] = []
-        for folder in ("mount-points/pve", "run/qemu-server", "var/log/pve/tasks"):
+        for folder in ("mount-points/pve", "run/qemu-server", "var/lib/lxc", "var/log/pve/tasks"):
             (root / folder).mkdir(parents=True, exist_ok=True)
         self.write("etc/pve/.members", f'{{\n"nodename": "{NODE}",\n"version": 0\n}}\n')
         self.write("etc/pve/.vmlist", '{\n"version": 1\n}\n')
@@ -136,6 +137,9 @@ class FakeNode:
 
     def sample(self) -> None:
         """Rewrites `.rrd`, as `pvestatd` does every ten seconds."""
+        self.write("etc/pve/.rrd", self.samples_text())
+
+    def samples_text(self) -> str:
         now_s = int(time.time())
         lines = [f"pve2-storage/{NODE}/local:{now_s}:1000000:5000\n"]
         key = "pve2.3-vm" if self.release == 8 else "pve-vm-9.0"
@@ -148,7 +152,7 @@ class FakeNode:
                 usage = f"0.25:2147483648:{2**30 + now_s % 1000}:8589934592:0:{uptime_s}:20:30:40"
             pressure = "" if self.release == 8 else ":U" * 7
             lines.append(f"{key}/{guest.id}:{uptime_s}:{name}:{guest.status}:0:{now_s}:2:{usage}{pressure}\n")
-        self.write("etc/pve/.rrd", "".join(lines))
+        return "".join(lines)
 
     # --- tasks
 
@@ -187,6 +191,8 @@ class FakeNode:
         pid = self.kernel.start(guest)
         if guest.type == "qemu":
             self.write(f"run/qemu-server/{guest.id}.pid", f"{pid}\n")
+        else:
+            self.write(f"var/lib/lxc/{guest.id}/config", f"lxc.cgroup.dir.container = lxc/{guest.id}\n")
         guest.status = status
         guest.started_at = time.time() - uptime_s
 
