@@ -13,7 +13,6 @@ import msgspec
 from agent.host.services.containers.compose import PREFIX, project_of, service_of
 from agent.host.services.containers.container_inspection import Container, inspect_all
 from agent.host.services.containers.container_state import mapping
-from agent.host.services.containers.container_units import running_engines
 from agent.host.services.containers.docker_api import DockerApi
 from agent.images.reference import ImageReference, parse_reference
 from discovery.errors import Refused
@@ -58,16 +57,6 @@ class RunningImage(msgspec.Struct, frozen=True, kw_only=True):
         """Identifies the containers that share one registry request. Podman's digests are specific to a platform."""
         tagged = self.reference.tagged
         return f"{tagged} {self.platform}" if self.is_podman else tagged
-
-
-def list_running() -> list[RunningImage]:
-    """Lists the running containers of all engines. Blocks. Raises Refused, Unreachable or OSError if an engine fails."""
-
-    async def read() -> list[RunningImage]:
-        engines = (await running_engines()).engines
-        return [image for engine in engines for image in await running_images(engine)]
-
-    return asyncio.run(read())
 
 
 async def running_images(engine: DockerApi) -> list[RunningImage]:

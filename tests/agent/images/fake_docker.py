@@ -17,7 +17,8 @@ def digest_of(version: int) -> str:
 
 
 class FakeDocker:
-    def __init__(self) -> None:
+    def __init__(self, socket: Path) -> None:
+        self.socket = socket
         self.containers: dict[str, Any] = {}
         self.images: dict[str, Any] = {}
         self.tags: dict[str, int | tuple[int, str]] = {}
@@ -47,7 +48,7 @@ class FakeDocker:
 
 @contextlib.contextmanager
 def fake_docker(socket: Path) -> Iterator[FakeDocker]:
-    docker = FakeDocker()
+    docker = FakeDocker(socket)
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:

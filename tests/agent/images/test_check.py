@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
+from agent.host.services.containers.docker_api import DockerApi
 from agent.images.check import check_tags
-from agent.images.running import list_running
+from agent.images.running import running_images
 from tests.agent.images.fake_docker import digest_of, fake_docker
 
 pytestmark = pytest.mark.real_time
@@ -13,11 +16,13 @@ pytestmark = pytest.mark.real_time
 
 @pytest.fixture
 def docker(tmp_path, monkeypatch):
-    monkeypatch.setenv("DOCKER_HOST", f"unix://{tmp_path}/d.sock")
     monkeypatch.setenv("DOCKER_CONFIG", str(tmp_path))
-    monkeypatch.setenv("DBUS_SYSTEM_BUS_ADDRESS", f"unix:path={tmp_path}/no-systemd")
     with fake_docker(tmp_path / "d.sock") as docker:
         yield docker
+
+
+def list_running(docker):
+    return asyncio.run(running_images(DockerApi(docker.socket)))
 
 
 def test_pinned_local_and_stopped_containers_cause_no_request(docker):
@@ -29,7 +34,7 @@ def test_pinned_local_and_stopped_containers_cause_no_request(docker):
     docker.run("built", "registry.example/app", 2)
     docker.run("composed", "shop-app", 3)
     docker.images["id-3"]["Config"] = {"Labels": {"com.docker.compose.project": "shop"}}
-    running = list_running()
+    running = list_running(docker)
     assert [image.origin for image in running] == ["pinned", "pinned", "local", "local", "local"]
     assert check_tags(running) == {}
     assert docker.lookups == []
@@ -52,7 +57,7 @@ def test_error_is_explained_and_an_overload_stops_only_its_registry(docker, stat
     docker.tags = {"a.example/app": (status, message), "a.example/db": 1, "b.example/db": 1}
     for number, tag in enumerate(docker.tags):
         docker.run(str(number), tag)
-    failed, same_registry, other_registry = check_tags(list_running()).values()
+    failed, same_registry, other_registry = check_tags(list_running(docker)).values()
     assert reason in failed.error
     assert (same_registry.digest is None) is stops
     assert other_registry.digest == digest_of(1)
@@ -64,6 +69,6 @@ def test_broken_login_file_is_named_only_if_access_is_denied(docker, tmp_path):
     docker.tags = {"public": 1, "private": (401, "")}
     for tag in docker.tags:
         docker.run(tag, tag)
-    public, private = check_tags(list_running()).values()
+    public, private = check_tags(list_running(docker)).values()
     assert public.error is None
     assert "config.json is not a valid login file" in private.error
