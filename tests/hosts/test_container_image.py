@@ -93,7 +93,9 @@ def update(operator: Operator, nas: ImageHost) -> None:
 
 def error_of(nas: ImageHost, options: str) -> str:
     """Runs a container that has to refuse its start, and returns its only line of output."""
-    done = nas.host.ssh(f"timeout {WAIT_S} {nas.engine} --log-level error run --rm {options} localhost/quarterdeck 2>&1")
+    done = nas.host.ssh(
+        f"timeout {WAIT_S} {nas.engine} --log-level error run --rm {options} localhost/quarterdeck 2>&1"
+    )
     assert (done.returncode, done.stdout.count("\n")) == (2, 1), done.stdout
     return done.stdout
 
@@ -112,6 +114,7 @@ def test_wrong_setup_gets_one_line_with_the_fix(nas: ImageHost) -> None:
 def test_container_joins_under_the_hosts_name_and_hides_the_invitation(
     operator: Operator, nas: ImageHost
 ) -> None:
+    nas.host.output("umount -l /tmp")  # as part of /, it is read-only in the container
     invitation = invite(operator)
     operator.kill_begun()
     nas.start(invitation)
@@ -157,6 +160,7 @@ def test_agent_reports_the_host_and_not_the_image(operator: Operator, nas: Image
     assert "Accepted publickey" in operator.output(f"qd logs {nas.name}/ssh.service")
     processes = operator.ask("top", nas.name, "--limit", "100")
     assert ("www-data", "nginx.service") in {(row["user"], row["service"]) for row in processes}
+    assert [(row["manager"], row["pending"]) for row in operator.ask("patches", nas.name)] == [("apt", 0)]
     assert "qd deploy" not in operator.qd("doctor").stdout
     assert "laptop" in nas.output("exec quarterdeck qd nodes")
     nas.output("rm -f shop")

@@ -34,7 +34,7 @@ QD_SCRIPT = f"""\
 exec /{PREFIX}/bin/python3 -I -m tui.container.entry qd "$@"
 """
 UNUSED_STDLIB = (
-    *("site-packages", "__pycache__", "config-*", "ensurepip", "test", "_test*"),
+    *("site-packages", "__pycache__", "config-*", "ensurepip", "test", "tests", "_test*"),
     *("idlelib", "tkinter", "_tkinter*", "turtledemo"),
 )
 RUNTIME_LIBRARIES = ("libnss_*.so.2", "libresolv.so.2", "libgcc_s.so.1")
@@ -68,7 +68,9 @@ def _install_locked(wanted: Sequence[str], target: Path) -> None:
         versions.write_text("\n".join(line.partition("--hash")[0] for _, line in locked))
         _pip("download", "--only-binary=:all:", "--constraint", versions, "--dest", folder, *wanted)
 
-        needed = {re.sub("[_.]", "-", wheel.name.partition("-")[0]).lower() for wheel in Path(folder).glob("*.whl")}
+        needed = {
+            re.sub("[_.]", "-", wheel.name.partition("-")[0]).lower() for wheel in Path(folder).glob("*.whl")
+        }
         unlocked = needed - {name for name, _ in locked}
         if unlocked:
             sys.exit(f"requirements.txt: lacks {', '.join(sorted(unlocked))}; run `make lock`")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import logging
 import os
 import subprocess
 import sys
@@ -12,11 +13,14 @@ from agent.mesh.admission.invitations import decode_token
 from agent.process.home import Home, write_private
 from agent.process.home.other_agents import option_value, other_agents
 from agent.process.system.os_info import host_name
+from discovery.error_log import log_and_ignore
 from discovery.errors import LocalError, QuarterdeckError
 from discovery.identity import check_node_name
 from tui.deploy.node_names import node_name
 from tui.exit_codes import Fail, error_line, status_of
 from tui.ops.scope import print_notice
+
+logger = logging.getLogger(__name__)
 
 INVITATION = "QD_INVITATION"
 QD = (sys.executable, "-P", "-m", "tui.cli")
@@ -81,6 +85,14 @@ def choose_name(home: Home, requested: str | None) -> str:
     return name
 
 
+def _use_private_tmp(home: Home) -> None:
+    """Points TMPDIR to the volume. The host's /tmp may be read-only here, and apt can't read its lists without one."""
+    folder = home.run / "tmp"
+    with log_and_ignore(logger, "creating the temporary folder", OSError):
+        folder.mkdir(parents=True, exist_ok=True)
+        os.environ["TMPDIR"] = str(folder)
+
+
 def _agent_command(home: Home, invitation: str, options: Sequence[str]) -> list[str]:
     # Only before the first join: later, any user of the host could block a restart by running an agent.
     others = [] if home.meshes() else other_agents(home)
@@ -97,10 +109,12 @@ def main(arguments: Sequence[str]) -> int:
     """Replaces this process with the agent or a `qd` command. Returns an exit status only after an error."""
     os.umask(0o077)
     invitation = os.environ.pop(INVITATION, "").strip()
+    home = Home.open()
+    _use_private_tmp(home)
     if list(arguments[:1]) == ["qd"]:
         os.execv(sys.executable, [*QD, *arguments[1:]])
     try:
-        command = _agent_command(Home.open(), invitation, arguments)
+        command = _agent_command(home, invitation, arguments)
     except QuarterdeckError as error:
         status = status_of(error)
         print(error_line(str(error), status, None), file=sys.stderr)
