@@ -38,7 +38,7 @@ RETRY_MS = 24 * 3_600_000
 """Time after an operator's retry in which the host may still begin, even past the job's deadline."""
 
 
-Digest = Annotated[str, Meta(pattern=r"^[a-z0-9]+(:[0-9a-f]+)?\Z", max_length=140)]
+Digest = Annotated[str, Meta(pattern=r"^\w[\w:.+-]*\Z", max_length=140)]
 
 
 class ImageReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

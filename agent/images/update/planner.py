@@ -133,7 +133,7 @@ class Planner:
                 self._safety.companions_of(found)
             except UpdateError as error:
                 self._hold([found], str(error))
-        groups = [group for group in self._tag_groups() if self._may_move_tag(group, selected)]
+        groups = [group for group in self._tag_groups(selected) if self._may_move_tag(group, selected)]
         self._checks = check_tags([found.service.image for group in groups for found in group])
         for group in groups:
             digest = self._choose_digest(group)
@@ -150,11 +150,13 @@ class Planner:
         if unfinished is None or (is_unattended and unfinished.phase != "switching"):
             raise UpdateError("it is not running")
 
-    def _tag_groups(self) -> list[TagGroup]:
+    def _tag_groups(self, selected: dict[str, FoundService]) -> list[TagGroup]:
         groups: dict[tuple[str, str], list[FoundService]] = {}
-        for found in filter(_exists, self._services.values()):
+        for found in self._services.values():
             image = found.service.image
-            if image.origin == "registry":
+            # The record of a Quadlet that was deleted after a failed update must not block its tag.
+            is_in_use = bool(found.containers) or (found.key in selected and found.key not in self._plan.held)
+            if image.origin == "registry" and is_in_use:
                 groups.setdefault((image.socket, image.reference.tagged), []).append(found)
         return list(groups.values())
 

@@ -164,3 +164,15 @@ def test_impossible_rollback_names_the_cause(engine):
     assert "was removed" in engine.update("shop/app", rollback=True).held["shop/app"]
     (engine.folder / "images/updates.json").write_text("{")
     assert "is damaged" in engine.update("shop/app", rollback=True).error
+
+
+def test_quadlet_that_is_gone_after_a_failed_update_does_not_block_its_tag(engine):
+    engine.is_podman = True
+    engine.add("old.service", "app")
+    engine.registry.release("app", "2")
+    engine.update(steps=["prepare", "switch"])
+    engine.containers.clear()
+    engine.add("new.service", "app")
+    engine.registry.release("app", "3")
+    engine.update("new")
+    assert engine.versions() == {"new": "3"}
