@@ -21,10 +21,10 @@ from agent.spec.assignment_bits import HASH_BYTES, AssignmentBits
 START_BYTES = 6
 STOPPED = 2 ** (8 * START_BYTES) - 1
 """The start time that a stopping node publishes to leave the election. The node's capabilities stay visible."""
-HOST_TICK_MS = 32
+HOST_TICK_MS = 64
 """Unit in which hosts publish their start time. The lowest published value wins the election.
 
-A larger unit than earlier versions use (0.5.0: 16 ms) makes every node rank newer hosts first, and workstations last.
+A larger unit than earlier versions use (0.6.0: 32 ms) makes every node rank newer hosts first, and workstations last.
 An older notifier would close the built-in alerts whose rules it doesn't know.
 """
 BEHIND = 12 * 10**11

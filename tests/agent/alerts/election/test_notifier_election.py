@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from agent.alerts.election.notifier_election import (
     BEHIND,
     DEFAULT,
+    HOST_TICK_MS,
     START_BYTES,
     STOPPED,
     WRONG_CLOCK,
@@ -17,6 +18,7 @@ from agent.alerts.election.notifier_election import (
 from agent.spec.alert_rules import AlertRule
 from agent.spec.assignment_bits import AssignmentBits
 from agent.spec.builtin_alerts import BUILTIN
+from discovery.levels import LEVEL
 from discovery.member import MAX_TELLS_BYTES
 
 NOW_MS = 1_750_000_000_000
@@ -97,6 +99,7 @@ def test_order_of_versions_full_disks_and_wrong_clocks() -> None:
     year_ms, able = 365 * 86_400_000, BOTH.needs
     in_order = [
         BOTH.pack(NOW_MS, able),
+        BOTH.pack((NOW_MS - year_ms) // 32, able, is_host=False),  # as a host of 0.6.0 publishes it
         BOTH.pack((NOW_MS - year_ms) // 16, able, is_host=False),  # as a host of 0.5.0 publishes it
         BOTH.pack(NOW_MS - year_ms - 2**40, able, is_host=False),  # as a host of 0.4.0 publishes it
         BOTH.pack(NOW_MS, able, handicap=BEHIND),
@@ -105,6 +108,10 @@ def test_order_of_versions_full_disks_and_wrong_clocks() -> None:
     ]
     places = [BOTH.parse(1, "compute", tells).start_ms for tells in in_order]
     assert places == sorted(set(places))
+
+
+def test_each_feature_level_ranks_before_the_previous_one() -> None:
+    assert HOST_TICK_MS == 2 ** (LEVEL - 1), "double HOST_TICK_MS when you raise LEVEL"
 
 
 def test_oldest_nodes_are_elected_and_consoles_last_also_if_nobody_has_the_contact():
