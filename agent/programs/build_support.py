@@ -23,8 +23,7 @@ from discovery.errors import LocalError, Refused
 from discovery.identity import id_text
 from discovery.levels import (
     BOUND_CERTIFICATES,
-    COMPOSE_PROJECTS,
-    GUESTS,
+    LEVEL,
     NEWER_CONDITIONS,
     ORDERS,
     REPORTS,
@@ -107,18 +106,12 @@ class BuildSupport:
 
             for part in newer_parts(spec):
                 _require_feature(old, NEWER_CONDITIONS, f"read {part}")
-        old = [record for record in self._live_hosts() if not supports(record, COMPOSE_PROJECTS)]
+        old = [record for record in self._live_hosts() if not supports(record, LEVEL)]
         if old and spec.alert:
-            from agent.spec.compat_0_5 import newer_columns  # late: loads agent.views
+            from agent.spec.compat_0_5 import condition_levels  # late: loads agent.views
 
-            for column in newer_columns(spec):
-                _require_feature(old, COMPOSE_PROJECTS, f"read the column {column} in `when`")
-        old = [record for record in self._live_hosts() if not supports(record, GUESTS)]
-        if old and spec.alert:
-            from agent.spec.compat_0_5 import has_guest_rule
-
-            if has_guest_rule(spec):
-                _require_feature(old, GUESTS, "read kind:guest in `when`")
+            for level, part in condition_levels(spec):
+                _require_feature(old, level, f"read {part} in `when`")
 
     def hosts(self) -> dict[str, str]:
         """Returns the names of the other live hosts, by node id."""

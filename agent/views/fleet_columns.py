@@ -357,6 +357,7 @@ FLEET_HIDDEN: tuple[Column[NodeRow], ...] = (
     hidden_column("away", "flag", "whether it is away: gone, and neither back nor forgotten", lambda row, now: row.away),
     _hidden_flag("workstation", "whether it is an operator's own machine"),
     _hidden_flag("behind_nat", "whether it is behind a NAT router"),
+    _hidden_flag("read_only", "whether its agent refuses to change the host"),
     _hidden_text("max_role", "text", "the highest role that anybody has there"),
     _hidden_text("disk_mount", "text", "the folder of the fullest local file system"),
     # Filters also accept every metric under its JSON key.

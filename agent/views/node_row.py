@@ -29,7 +29,7 @@ TextKey = Literal[
     "mesh", "kind", "state", "build", "addr", "host", "os", "source", "max_role", "disk_mount", "access"
 ]
 """Keys that `NodeRow.text` accepts."""
-FlagKey = Literal["suspect", "cordoned", "overdue", "workstation", "behind_nat"]
+FlagKey = Literal["suspect", "cordoned", "overdue", "workstation", "behind_nat", "read_only"]
 """Keys that `NodeRow.flag` accepts."""
 HISTORY_SAMPLES = 60
 STALE_PERIODS = 3

@@ -130,6 +130,7 @@ def mixed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Fleet]:
 def test_only_the_flag_makes_a_host_read_only_and_it_is_not_cordoned(mixed: Fleet) -> None:
     rows = {row["name"]: (row["read_only"], row["cordoned"]) for row in mixed.qd_json("nodes")}
     assert rows == {"nas": (True, False), "web": (False, False)}
+    assert [row["name"] for row in mixed.qd_json("nodes", "read_only:yes")] == ["nas"]
     for line in ("nodes", "node nas"):
         shown = succeed(mixed, line)
         assert "read-only" in shown and "cordoned" not in shown
@@ -139,7 +140,7 @@ def test_only_the_flag_makes_a_host_read_only_and_it_is_not_cordoned(mixed: Flee
     "line",
     [
         "run nas -- touch HOME/written",
-        "run --rolling nas web -- touch HOME/written",
+        "run all nas -- true",
         "copy HOME/spec.toml nas:HOME/written",
         "patch nas",
         "reboot nas",
@@ -156,6 +157,14 @@ def test_command_that_changes_the_host_is_refused(mixed: Fleet, line: str) -> No
     assert done.returncode == 4, done.stderr
     assert "nas is read-only" in done.stdout + done.stderr
     assert "read_only" in done.stdout + done.stderr
+    assert not (mixed.home / "written").exists()
+
+
+def test_refused_job_has_a_json_row_for_each_host(mixed: Fleet) -> None:
+    done = qd(mixed, "run --json --rolling web nas -- touch HOME/written")
+    rows = [(row["node"], row["result"], row["code"]) for row in json.loads(done.stdout)]
+    assert rows == [("web", "not_tried", None), ("nas", "refused", READ_ONLY)]
+    assert done.returncode == 4
     assert not (mixed.home / "written").exists()
 
 
@@ -279,12 +288,13 @@ def test_job_that_an_agent_can_never_do_is_refused_before_it_starts(fleet: Fleet
     bare.env |= {"QD_REBOOT_COMMAND": "", "PATH": str(tmp_path / "no-programs")}
     fleet.converged([bare.start(), fleet.agent("web").start()])
     for line, via, reason in (
-        ("reboot all", "web", "may not reboot"),
-        ("patch bare", "bare", "neither apt nor dnf"),
+        ("reboot all --json", "web", "may not reboot"),
+        ("patch bare --json", "bare", "neither apt nor dnf"),
     ):
         done = qd(fleet, line, via)
         assert done.returncode == 1
         assert "qd: bare: " in done.stderr and reason in done.stderr
+        assert reason in json.loads(done.stdout)[0]["reason"]
     dry_run = qd(fleet, "reboot all --dry-run", "web")
     assert dry_run.returncode == 0 and "would be refused: bare" in dry_run.stderr
     assert fleet.qd_json("jobs") == []

@@ -80,6 +80,13 @@ def test_new_host_is_refused_beside_an_older_one_but_a_member_restarts(fleet: Fl
         assert new.start().wait_exit() == 1
         assert "old runs an older version" in new.lines[-1] and "(old_build)" in new.lines[-1]
     assert member.running
+    assert qd(fleet, "status", via="member").returncode == 0
+
+    (fleet.home / "spec.toml").write_text(
+        '[[alert]]\nname = "a"\nwhen = "fleet read_only:no"\nrun = ["true"]\n'
+    )
+    applied = qd(fleet, "apply HOME/spec.toml --yes", via="member")
+    assert applied.returncode == 1 and "can't read the column read_only" in applied.stderr
 
     old.stop()
     new.start().wait("node.state_changed", node="new", to="alive")

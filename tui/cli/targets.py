@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 import click
 
 from agent.core.lists.nodes import decode_node
-from agent.core.restrictions import READ_ONLY, Effect, allows
+from agent.core.restrictions import Effect, allows
 from agent.spec.selector import ALL_HOSTS
 from discovery.errors import QuarterdeckError, Refused
 from discovery.wording import some_names
@@ -128,22 +128,29 @@ async def select_targets(
     selected = candidates.targets
     if words:
         selected = sorted(_apply_filter(selected, locator), key=_mesh_and_name)
-    selection = Selection(_skip_restricted(verb, selected, effect), missed, locator)
+    selection = Selection(_skip_restricted(verb, selected, named, effect), missed, locator)
     await _check_selection(resolver, verb, words, selection, candidates, locator, confirm_with)
     return selection
 
 
-def _skip_restricted(verb: str, matches: list[Target], effect: Effect | None) -> list[Target]:
-    """Returns a filter's matches without the nodes that refuse `effect`, and names the skipped read-only hosts."""
-    allowed = without_restricted(matches, effect)
-    if not allowed:
+def _skip_restricted(
+    verb: str, matches: list[Target], named: Sequence[Target], effect: Effect | None
+) -> list[Target]:
+    """Returns a filter's matches without the nodes that refuse `effect`, and names the skipped read-only hosts.
+
+    A node that the user has also `named` stays selected, so that its refusal makes the command fail.
+    """
+    kept_ids = {target.id for target in (*without_restricted(matches, effect), *named)}
+    kept = [target for target in matches if target.id in kept_ids]
+    if not kept:
         return matches  # so that the user sees why they refuse
-    read_only = [target.name for target in matches if target.row and target.row.read_only]
-    if read_only and not allows(READ_ONLY, effect):
+    skipped = (target for target in matches if target.id not in kept_ids)
+    read_only = [target.name for target in skipped if target.row and target.row.read_only]
+    if read_only:
         from tui.ops.prepare.left_out import describe_read_only  # late: most scripts never need that package
 
         print_notice(f"{verb}: {describe_read_only(read_only)}")
-    return allowed
+    return kept
 
 
 async def _split_arguments(

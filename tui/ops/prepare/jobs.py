@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from agent.core.ops.job_args import HOSTS_MAX, SETTLE_MS
 from agent.core.ops.job_batches import batch_size, plan_batches, plan_in_order, tag_key
@@ -27,6 +27,18 @@ TITLES = {
     "images rollback": "Roll back images on",
 }
 ONE_MESH = "all hosts must be in one mesh; name it with --mesh, or one of its nodes with --via"
+
+
+class JobRefused(Refused):
+    """A job can't start, because some of its hosts can never do it. `by_host` has their refusals, by node id."""
+
+    def __init__(self, hosts: Sequence[NodeRow], by_host: Mapping[str, Refused]) -> None:
+        first, *others = (host for host in hosts if host.id in by_host)
+        sentence = by_host[first.id].sentence
+        if others:
+            sentence += f"; {some_names([host.name for host in others])} can't do this job either"
+        super().__init__(by_host[first.id].code, sentence)
+        self.by_host = by_host
 
 
 def prepare_job(job: JobOperation, view: FleetView, details: Details) -> Prepared:
@@ -67,15 +79,24 @@ def prepare_job(job: JobOperation, view: FleetView, details: Details) -> Prepare
 
 def _obstacle_refusal(hosts: Sequence[NodeRow], details: Details) -> Refused | None:
     """Returns the error that names the hosts which can never do the job, or None if all hosts can."""
-    unable = [host for host in hosts if host.id in details.job_obstacles]
-    if not unable:
-        return None
-    first, *others = unable
-    obstacle = details.job_obstacles[first.id]
-    sentence = f"{first.name}: {clean(obstacle.reason)}"
-    if others:
-        sentence += f"; {some_names([host.name for host in others])} can't do this job either"
-    return Refused(obstacle.code, sentence)
+    refusals = {}
+    for host in hosts:
+        obstacle = details.job_obstacles.get(host.id)
+        if obstacle is not None:
+            refusals[host.id] = Refused(obstacle.code, f"{host.name}: {clean(obstacle.reason)}")
+    return JobRefused(hosts, refusals) if refusals else None
+
+
+def _require_unrestricted(hosts: Sequence[NodeRow]) -> None:
+    """Raises JobRefused if a restriction, such as read-only mode, forbids jobs on any of the hosts."""
+    refusals = {}
+    for host in hosts:
+        try:
+            require_allowed(host.name, host.fields.restriction, Effect.RUN_PROGRAMS)
+        except Refused as refusal:
+            refusals[host.id] = refusal
+    if refusals:
+        raise JobRefused(hosts, refusals)
 
 
 def _eligible_hosts(job: JobOperation, view: FleetView, warnings: list[str]) -> list[NodeRow]:
@@ -84,8 +105,7 @@ def _eligible_hosts(job: JobOperation, view: FleetView, warnings: list[str]) -> 
     Raises Fail if any of them is offline, if they are in several meshes, or if there are too many.
     """
     hosts = _without_role_limited(job, view.find_rows(job.node_ids), warnings)
-    for host in hosts:
-        require_allowed(host.name, host.fields.restriction, Effect.RUN_PROGRAMS)
+    _require_unrestricted(hosts)
     if len({host.mesh for host in hosts}) > 1:
         raise Fail(USAGE, f"{job.verb}: {ONE_MESH}")
     offline = [host.name for host in hosts if not host.present]

@@ -41,6 +41,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
     from agent.core.lists.jobs import JobHost, ListedJob
+    from discovery.errors import Refused
     from tui.cli.targets import Selection
     from tui.client.client import Client
     from tui.keys.signers import Fields
@@ -159,15 +160,22 @@ async def run_job(
     preview: Preview | None,
 ) -> int:
     """Confirms, starts and follows a job on the selected hosts, as `run_rolling` describes."""
+    from tui.ops.prepare.jobs import JobRefused
+
     verb = operation.verb
     targets = await _job_targets(resolver, verb, selection)
     client = targets[0].client
     selected_ids = [target.id for target in selection.targets]
     operation = replace(operation, node_ids=selected_ids, is_named=selection.host_filter is None)
-    prepared = await prepare_for(resolver, operation, targets, selection.host_filter)
-    if prepared.refusal is not None:
-        if preview is None:
+    try:
+        prepared = await prepare_for(resolver, operation, targets, selection.host_filter)
+        if prepared.refusal is not None and preview is None:
             raise prepared.refusal
+    except JobRefused as error:
+        if scope.json:
+            print_json([_refused_json_row(host, error.by_host.get(host.id)) for host in selection.targets])
+        raise
+    if prepared.refusal is not None:
         print_notice(f"this job would be refused: {prepared.refusal}")
     by_id = {target.id: target for target in targets}
     batches = [[by_id[host] for host in batch] for batch in prepared.batches]
@@ -349,6 +357,24 @@ def _json_row(target: Target, job: ListedJob, host: JobHost) -> dict[str, object
         "drained": host["drained"],
         "rebooted": host["rebooted"],
         "reason": reason,
+    }
+
+
+def _refused_json_row(target: Target, refusal: Refused | None) -> dict[str, object]:
+    """Returns a host's row for a job that didn't start. `refusal` is None if only other hosts refused the job."""
+    return {
+        **dict.fromkeys(JSON_KEYS),
+        "node": target.name,
+        "id": target.id,
+        "mesh": target.mesh,
+        "job": None,
+        "result": "refused" if refusal else "not_tried",
+        "stdout": "",
+        "stderr": "",
+        "drained": False,
+        "rebooted": False,
+        "reason": refusal.sentence if refusal else "another host can't do the job",
+        "code": refusal.code if refusal else None,
     }
 
 
