@@ -135,7 +135,7 @@ def test_read_only_hosts_alone_notify_once_of_each_fault(
     hosts[2].unplug()
 
     def messages() -> list[str]:
-        return [f"{each['title']}\n{each['message']}" for each in receivers.on_phone("faults")]
+        return [f"{each.get('title')}\n{each.get('message', each)}" for each in receivers.on_phone("faults")]
 
     def counts() -> list[int]:
         faults = ("host down", "the till is jammed", "/mnt", "refused", "no run")
@@ -143,7 +143,7 @@ def test_read_only_hosts_alone_notify_once_of_each_fault(
         return [sum(fault in message for message in firing) for fault in faults]
 
     try:
-        wait_until(lambda: all(counts()), lambda: f"five faults: {messages()}", 240)
+        wait_until(lambda: all(counts()), lambda: f"five faults: {messages()}", 240, step_s=5)
     finally:
         hosts[2].begin()
         hosts[2].wait()
@@ -252,6 +252,35 @@ def test_upgrade_and_rollback_keep_the_mode(
     wait_until(lambda: operator.sees("web-2", "web-3"), "both run")
     assert {agent_user(host) for host in hosts} == {"quarterdeck"}
     assert hosts[1].output("find /opt/quarterdeck/current/ -name 'modules.cpython-*' -user root")
+
+
+def test_deleted_drop_in_starts_no_root_agent(operator: Operator, hosts: list[NspawnHost]) -> None:
+    host = hosts[0]
+    host.output("systemctl revert quarterdeck")
+    assert host.ssh("systemctl restart quarterdeck").returncode != 0
+    wait_until(lambda: "can't trust it" in host.output("journalctl -u quarterdeck"), "the agent says why")
+
+    deploy(operator, "root@web-1")
+
+    assert agent_user(host) == "quarterdeck"
+
+
+def test_interrupted_return_to_root_can_be_repeated(operator: Operator, hosts: list[NspawnHost]) -> None:
+    host = hosts[2]
+    node = column(operator, "id")["web-3"]
+    home = host.root / HOME.lstrip("/")
+    operator.begin("deploy", "root@web-3", "--no-read-only")
+    wait_until(lambda: home.stat().st_uid == 0, "root takes the folder", 180, step_s=0.01, pause_factor=0)
+    host.unplug()
+    operator.kill_begun()
+    host.begin()
+    host.wait()
+    wait_until(lambda: "web-1" in host.ssh("qd nodes --via web-3").stdout, "the agent starts at boot", 120)
+
+    deploy(operator, "root@web-3", "--no-read-only")
+
+    assert column(operator, "id")["web-3"] == node
+    assert "uid=0" in operator.output("qd run web-3 -- id")
 
 
 def test_undeploy_removes_the_user_and_follows_no_link(operator: Operator, hosts: list[NspawnHost]) -> None:

@@ -115,6 +115,7 @@ def test_facts_of_a_bare_host(host: ProbedHost) -> None:
         "address": "192.0.2.1",
         "ssh_port": 2222,
         "lacks_tar": True,
+        "read_only": False,
         "container": False,
         "firewall": "",
         "file_systems": dict.fromkeys(("system", "user", "state", "units")),
