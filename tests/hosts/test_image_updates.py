@@ -245,7 +245,8 @@ def test_update_finishes_after_a_fault_while_compose_replaces_the_container(
     # A frozen main process takes ten seconds to stop. Meanwhile its successor has a temporary name.
     host.output("kill -STOP $(docker inspect -f '{{.State.Pid}}' shop-app-1)")
     lab.operator.begin("images", "update", "web-1/shop/app", *FAST)
-    host.output("timeout 100 sh -c 'until docker ps -a | grep -q _shop-app-1; do sleep 0.5; done'")
+    # One long ssh command would count as a task, for which the job waits.
+    wait_until(lambda: "_shop-app-1" in host.output("docker ps -a"), "the successor exists", 120, 1)
     if fault == "kill":
         host.output("systemctl kill -s KILL quarterdeck")
     else:
