@@ -70,7 +70,7 @@ class SshCommands:
 def _is_ssh_command(process: Process, names: Mapping[int, str]) -> bool:
     # The server starts each command in a new session, unlike the helpers of a login.
     is_started_by_server = names.get(process.parent) in SSH_SERVERS and process.session == process.pid
-    if not is_started_by_server or process.container is not None:
+    if not is_started_by_server or process.container or process.guest:
         return False
     if names[process.pid] in SSH_SERVERS and not command_matches(process.pid, INTERNAL_SFTP):
         return False  # the server's process for one connection

@@ -343,7 +343,7 @@ class HostSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     on: str = ""
     """The hosts, as a selector: `tag.role=db`. Empty: all hosts."""
     ignore_services: Patterns = []
-    """Units and containers that never raise `service failed`: `["openipmi", "backup-*"]`."""
+    """Units, containers and guests that never raise `service failed`: `["openipmi", "backup-*"]`."""
     ignore_disks: Patterns = []
     """File systems that are neither watched nor listed, by mount point or device: `["/media/*"]`."""
     ignore_hardware: Patterns = []

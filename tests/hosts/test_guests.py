@@ -118,6 +118,14 @@ def test_stop_and_restart_also_work_on_paused_guests(operator: Operator, host: N
     assert host.output("lxc-info -pH ct-off") != pid
 
 
+def test_failed_restart_of_a_container_is_a_failure(operator: Operator, host: NspawnHost) -> None:
+    config = "/var/lib/lxc/ct-unit/config"
+    host.output(f"echo 'lxc.hook.pre-start = /bin/false' >>{config}; systemctl restart lxc@ct-unit")
+    wait_for_states(operator, ALL_RUNNING | {"ct-unit": "failed"})
+    host.output(f"sed -i '$d' {config}; systemctl restart lxc@ct-unit")
+    wait_for_states(operator, ALL_RUNNING)
+
+
 def test_reboot_job_waits_for_the_guests_that_start_at_boot(
     operator: Operator, host: NspawnHost, receivers: Receivers
 ) -> None:

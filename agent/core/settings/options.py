@@ -257,7 +257,7 @@ AGENT_OPTIONS: tuple[Option, ...] = (
     Option(
         "ignore_services",
         parse.text,
-        "Unit or container of this host whose failure doesn't trigger the `service failed` alert, such as "
+        "Unit, container or guest of this host whose failure doesn't trigger the `service failed` alert, such as "
         "openipmi or backup-*.",
         many=True,
         metavar="NAME",

@@ -76,6 +76,8 @@ class Lxc:
         for folder in configs.keys() - running:
             if self._requests.take(folder):
                 self._stops[folder] = Stop("requested", wall_ms(), "stopped through LXC")
+        for folder in self._requests.take_failed_starts(running):
+            self._stops[folder] = Stop("crashed", wall_ms(), "failed to start, or ended right after its start")
 
         self._enabled_units = set(list_folder(f"{self._root}/etc/systemd/system/multi-user.target.wants"))
         return [self._describe(folder, config) for folder, config in configs.items()]

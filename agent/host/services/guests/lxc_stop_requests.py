@@ -1,4 +1,4 @@
-"""Detects that one of LXC's commands was asked to stop a container.
+"""Detects that one of LXC's commands was asked to stop a container, or has failed to start one.
 
 LXC records nothing about a stop, and `lxc-stop --kill` gives the same exit status as a crash. But each command opens the
 configuration of the containers that it acts on, and inotify reports that right after the opening of the command itself.
@@ -26,7 +26,10 @@ from discovery.errors import Unreachable
 logger = logging.getLogger(__name__)
 
 AUTOSTART = "lxc-autostart"
-COMMANDS = ("lxc-stop", "lxc-destroy", AUTOSTART)
+START = "lxc-start"
+COMMANDS = ("lxc-stop", "lxc-destroy", AUTOSTART, START)
+START_TIMEOUT_S = 5.0
+"""Time within which `lxc-start` opens the command socket, which makes its container count as running."""
 PAYLOAD_PREFIX = "lxc.payload."
 CGROUPS = "cgroups"
 """Name of the watch on the folders in which LXC creates its cgroups."""
@@ -48,6 +51,8 @@ class StopRequests:
         """Containers whose cgroup was removed. `lxc@.service` runs `lxc-stop` even after a crash."""
         self._starting: list[str] = []
         """Commands that had started at the previous poll, but hadn't opened a configuration yet."""
+        self._starts: dict[str, float] = {}
+        """Monotonic time of each start whose container hasn't been seen running."""
         self._requests: dict[str, tuple[str, float]] = {}
         """The command and the monotonic time of each request."""
 
@@ -94,14 +99,22 @@ class StopRequests:
                 self._starting = []
             elif commands and entry == "config" and mask & OPENED:
                 self._starting = []
-                may_be_start = commands[-1] == AUTOSTART and name not in running
-                if name not in self._ended and not may_be_start:
-                    logger.debug("%s was run for %s", commands[-1], name)
-                    self._requests[name] = commands[-1], now_s
+                # `lxc-start` stays open as its container's monitor.
+                command = commands.pop() if commands[-1] == START else commands[-1]
+                self._record_command(command, name, now_s, was_running=name in running)
             if mask & CREATED and entry.startswith(PAYLOAD_PREFIX) and AUTOSTART in commands:
                 commands.remove(
                     AUTOSTART
                 )  # it stays open as the monitor of the container that it has started
+
+    def _record_command(self, command: str, folder: str, now_s: float, *, was_running: bool) -> None:
+        logger.debug("%s was run for %s", command, folder)
+        may_be_autostart = command == AUTOSTART and not was_running
+        if command == START:
+            self._starts[folder] = now_s
+        elif folder not in self._ended and not may_be_autostart:
+            self._starts.pop(folder, None)
+            self._requests[folder] = command, now_s
 
     def _record_cgroup(self, cgroup: str, *, is_created: bool) -> None:
         """Records the start or end of a container. Ignores other cgroups."""
@@ -120,6 +133,12 @@ class StopRequests:
             for other, (command, at_s) in self._requests.items()
             if other != folder and command != AUTOSTART
         }
+
+    def take_failed_starts(self, running: Set[str]) -> set[str]:
+        """Returns the containers that were started since an earlier call, but haven't been seen running."""
+        pending = {folder: at_s for folder, at_s in self._starts.items() if folder not in running}
+        self._starts = {folder: at_s for folder, at_s in pending.items() if time.monotonic() - at_s < START_TIMEOUT_S}
+        return pending.keys() - self._starts.keys()
 
     def take(self, folder: str) -> bool:
         """Removes the stop request for a container. Returns True if there was one."""

@@ -13,7 +13,7 @@ from agent.views.services import distinct_services
 from discovery.errors import Refused
 from tests.tui.console.console_fixture import console
 from tui.cli.text_table import list_table
-from tui.model.ops.service_ref import find_service, forecast_services, parse_service_ref, service_effect
+from tui.model.ops.service_ref import find_service, is_named, forecast_services, parse_service_ref, service_effect
 
 
 @pytest.mark.parametrize("text", ["n1/web", "n1/unit:nginx.service", "n1/container:pihole", "n1/daemon:web"])
@@ -151,3 +151,10 @@ def test_service_that_runs_and_is_unhealthy_is_not_shown_as_running() -> None:
         "services", [{"name": "api", "kind": "daemon", "state": "running", "health": "unhealthy"}]
     )
     assert "unhealthy" in table and "running" not in table
+
+
+def test_guest_is_found_by_its_id_and_shuts_down() -> None:
+    rows = [{"name": "web", "kind": "guest", "guest_id": id_, "state": "running"} for id_ in ("100", "101")]
+    assert find_service(parse_service_ref("hv/guest:101").name, rows) == rows[1]
+    assert [is_named(row, "guest:101") for row in rows] == [False, True]
+    assert service_effect("stop", rows[1]) == "shuts down"

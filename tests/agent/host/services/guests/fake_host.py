@@ -47,7 +47,7 @@ class FakeHost:
         )
 
     def create_containers(self, *names: str, config: str = "lxc.start.auto = 1\n") -> None:
-        for program in ("lxc-stop", "lxc-autostart", "lxc-info"):
+        for program in ("lxc-start", "lxc-stop", "lxc-autostart", "lxc-info"):
             self.write(f"usr/bin/{program}", "")
         for name in names:
             self.write(f"var/lib/lxc/{name}/config", config)

@@ -167,3 +167,10 @@ def test_processes_inside_a_guest_count_for_the_guest(path):
         "guest:101": 2,
     }
     assert (owners.service_of(scan.processes[4]), owners.with_usage(guest).mem_bytes) == ("web", 200)
+
+
+def test_name_that_is_not_utf_8_can_be_sent(host):
+    host.run_vm("caf\udce9")
+    (row,) = asyncio.run(host.services.services(True)).rows
+    assert row["name"].encode().startswith(b"caf")
+    assert row["guest_id"] == row["name"]

@@ -60,7 +60,8 @@ def test_stop_request_explains_only_its_own_container(host, program, delay_s, ca
         ("end request", "unclear"),  # ExecStop= of the container's unit
         ("end poll request", "unclear"),
         ("request end start end", "unclear"),
-        ("end poll start request end", "requested"),
+        ("end poll launch start request end poll", "requested"),
+        ("request end launch poll", "crashed"),  # a restart with an invalid configuration
     ],
 )
 def test_stop_request_counts_only_during_the_latest_run(host, steps, cause):
@@ -74,8 +75,10 @@ def test_stop_request_counts_only_during_the_latest_run(host, steps, cause):
         "start": cgroup.mkdir,
         "end": cgroup.rmdir,
         "poll": lxc.read,
+        "launch": lambda: host.run_lxc_command("lxc-start", "web"),
         "request": lambda: host.run_lxc_command("lxc-stop", "web"),
     }
     for step in steps.split():
         actions[step]()
+    time.sleep(10)
     assert [guest.stop.cause for guest in lxc.read()] == [cause]
