@@ -13,7 +13,13 @@ from agent.views.services import distinct_services
 from discovery.errors import Refused
 from tests.tui.console.console_fixture import console
 from tui.cli.text_table import list_table
-from tui.model.ops.service_ref import find_service, is_named, forecast_services, parse_service_ref, service_effect
+from tui.model.ops.service_ref import (
+    find_service,
+    forecast_services,
+    is_named,
+    parse_service_ref,
+    service_effect,
+)
 
 
 @pytest.mark.parametrize("text", ["n1/web", "n1/unit:nginx.service", "n1/container:pihole", "n1/daemon:web"])
