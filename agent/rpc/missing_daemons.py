@@ -101,7 +101,8 @@ class MissingDaemons:
     def _unmatched_adoption_row(self, spec: DaemonSpec, wanted: int) -> ListedDaemon:
         reason = f"no node has the {' '.join(spec.adopts or ())}"
         matching = filter(read_selector(spec.on).matches, self._placement_candidates())
-        # The service may run on a read-only host, which monitors the service without adopting it.
+        # The service may run on a read-only host. The row still alerts, because a read-only host would otherwise hide
+        # the removal of the service from any other host.
         skipped = sorted(node.name for node in matching if node.is_read_only)
         if skipped:
             reason += f"; read-only hosts are skipped: {some_names(skipped)}"
@@ -112,7 +113,6 @@ class MissingDaemons:
             intent="run",
             wanted=wanted,
             placed=0,
-            held_for=READ_ONLY if skipped else None,
         )
 
     def assigned_to_dead_node(self, node: int) -> set[str]:

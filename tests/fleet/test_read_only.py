@@ -219,7 +219,7 @@ def test_spec_skips_the_host_and_names_it(mixed: Fleet) -> None:
     assert daemons == {
         ("everywhere", "web", None),
         ("only-there", None, READ_ONLY),
-        ("adopted", None, READ_ONLY),
+        ("adopted", None, None),
     }
 
     def states() -> dict[str, str]:
