@@ -377,6 +377,24 @@ def test_host_is_limited_until_a_deploy_lifts_that(user: User, operator: Operato
     assert operator.qd("run", "db-1", "--", "true").returncode == 0
 
 
+def test_host_becomes_read_only_and_returns_to_root(
+    user: User, operator: Operator, hosts: list[NspawnHost]
+) -> None:
+    agent_user = "ps -o user:20= $(systemctl show -P MainPID quarterdeck)"
+    user.types("qd deploy root@nas --mesh lab --read-only", nas="db-1")
+    assert hosts[2].output(agent_user).strip() == "quarterdeck"
+    assert operator.qd("run", "db-1", "--", "true").returncode == 4
+    assert "Accepted publickey" in operator.output("qd logs db-1/ssh")
+    user.types("qd deploy root@nas --no-read-only", nas="db-1")
+    assert hosts[2].output(agent_user).strip() == "root"
+    assert operator.qd("run", "db-1", "--", "true").returncode == 0
+
+
+def test_hosts_without_containers_have_no_images_to_check(user: User, operator: Operator) -> None:
+    user.types("qd images --refresh")
+    assert operator.ask("images") == []
+
+
 def test_ssh_login_is_all_that_the_operator_needs(
     user: User, operator: Operator, hosts: list[NspawnHost]
 ) -> None:
