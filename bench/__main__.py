@@ -57,6 +57,7 @@ SUBJECTS = (
     "commands",
     "checks",
     "host",
+    "guests",
     "service_history",
     "idle",
     "goodbye",

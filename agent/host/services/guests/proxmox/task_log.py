@@ -126,7 +126,7 @@ class TaskLog:
         Such a backup restarts the VM without a task, so the shutdown would otherwise excuse the VM's next crash.
         """
         for guest_id, tasks in self._by_guest.items():
-            stops = [task for task in tasks if task.action == "stop"]
+            stops = [task for task in tasks if task.action == "stop" and task.end_s and not task.error]
             if guest_id == BULK or not stops:
                 continue
             for backup in (*tasks, *self.tasks_of(BULK)):
@@ -136,7 +136,7 @@ class TaskLog:
                 is_only_stop = sum(map(backup.contains, stops)) == 1
                 if is_only_stop and guest_id in self._stopped_by(backup):
                     logger.debug("the last stop of guest %s was a step of a backup", guest_id)
-                    tasks[:] = [task for task in tasks if task.action != "stop"]
+                    tasks[:] = [task for task in tasks if task not in stops]
         self._backup_logs.prune()
 
     def _stopped_by(self, backup: Task) -> set[str]:

@@ -197,6 +197,7 @@ def test_shutdown_during_a_backup_is_a_request_unless_the_backup_made_it(host, s
     host.node.write_task_log(backup, f"INFO: Starting Backup of VM 100 (qemu)\nINFO: {step}\n")
     host.node.shut_down(guest)
     host.node.end_task(backup, "job errors")
+    host.node.end_task(host.node.begin_task("qmshutdown", "100"), "got timeout")
     host.restart_agent()
     host.run()
     assert bool(host.alerts) == alerts
@@ -277,3 +278,14 @@ def test_configuration_with_odd_bytes_is_reread_without_a_new_version(host):
 def test_commands_go_through_qm_and_pct(tmp_path, verb, type_, state, commands):
     guest = Guest(id="7", name="web", type=type_, state=state, pid=1)
     assert "; ".join(map(" ".join, Proxmox(tmp_path).commands(verb, guest))) == commands
+
+
+def test_next_poll_is_skipped_only_while_nothing_needs_a_decision(host, clock):
+    guest = host.add()
+    clock.advance(9)
+    assert not host.watch.is_due
+    clock.advance(10)
+    assert host.watch.is_due
+    host.node.kill(guest)
+    host.poll()
+    assert host.watch.is_due

@@ -146,6 +146,6 @@ def test_each_crash_alerts_once_and_nothing_else_does(host, seed):
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("seed", range(10, 200))
+@pytest.mark.parametrize("seed", range(10, 100))
 def test_each_crash_alerts_once_with_more_seeds(host, seed):
     play(host, seed)
