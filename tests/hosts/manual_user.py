@@ -20,7 +20,7 @@ class User:
     def _filled(self, line: str, values: dict[str, str]) -> str:
         assert line in self._printed, f"no page has this line: {line}"
         self.typed.append(line)
-        return re.sub(r"\b[A-Z]+\b", lambda word: values.get(word[0], word[0]), line)
+        return re.sub(r"\w+", lambda word: values.get(word[0], word[0]), line)
 
     def types(self, line: str, flags: str = "", **values: str) -> str:
         """Returns the output of a printed line, which has to succeed. `values` replace words such as NODE. `flags` only
