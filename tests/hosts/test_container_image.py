@@ -215,7 +215,7 @@ def test_identity_survives_update_kill_newer_image_and_reboot(operator: Operator
     nas.host.wait()
     assert node(operator, nas)["id"] == before["id"]
     assert [row for row in operator.ask("unwatched", nas.name) if row["lost"]] == []
-    assert "service failed" not in operator.qd("alerts", "--all").stdout
+    assert "quarterdeck" not in [row["subject"] for row in operator.ask("alerts")]
 
 
 def test_new_invitation_rejoins_after_a_missed_key_rotation(operator: Operator, nas: ImageHost) -> None:
@@ -245,7 +245,7 @@ def test_host_with_only_busybox_is_monitored_and_notifies(
     # Only the BusyBox root knows this name and trusts its certificate.
     operator.output(f"qd contacts add {nas.engine} ntfys://smtp.example.org/{nas.engine}")
     nas.output(
-        "run -d --name broken --restart always --network none localhost/base sh -c 'read -r _; exit 3'"
+        "run -d --name broken --restart always --network none localhost/base sh -c 'exit 3'"
     )
     wait_until(lambda: "broken" in str(receivers.on_phone(nas.engine)), nas.log, 300, 2)
     nas.output("rm -f broken")
