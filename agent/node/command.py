@@ -95,7 +95,7 @@ def _open_home(path: str | None) -> Home:
     home = Home.open(path)
     if agent_owner_of(home.config) is not None:
         raise LocalError(
-            f"{home.config}: belongs to the user {AGENT_USER}, so an agent that runs as root can't trust it; "
+            f"{home.config}: was writable for the user {AGENT_USER}, so an agent that runs as root can't trust it; "
             "run `qd deploy` for this host, with --read-only or --no-read-only"
         )
     return home

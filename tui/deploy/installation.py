@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, TypedDict, cast
 
-from agent.process.system.folder_owner import Account, acting_as, agent_owner_of
+from agent.process.system.folder_owner import READ_ONLY_MARK, Account, acting_as, agent_owner_of
 from tui.deploy.agent_service import (
     Loop,
     Systemd,
@@ -71,10 +71,11 @@ class Installation:
         self.config = ConfigFile(self.home / "config" / "config.toml", order)
         self.root_config = self.code / "root-config"
         """Root's copy of the configuration of a read-only agent, which can rewrite its own."""
+        self.read_only_mark = self.code / READ_ONLY_MARK.name
         self.drained_file = self.code / "drained"
 
     def owner(self) -> Account | None:
-        """Returns the user of read-only agents if that user owns the home; otherwise None."""
+        """Returns the user of read-only agents if that user controls the home; otherwise None."""
         return agent_owner_of(self.home)
 
     def as_owner(self) -> contextlib.AbstractContextManager[None]:
@@ -88,7 +89,7 @@ class Installation:
 
     def is_read_only(self) -> bool:
         """Returns True if the agent was deployed as read-only, even if somebody has deleted the drop-in since."""
-        return bool(self.service.drop_in()) or (self.root_config.exists() and self.owner() is not None)
+        return bool(self.service.drop_in()) or self.read_only_mark.exists()
 
     def unfinished_work(self) -> str:
         """Describes work of a root agent that a read-only agent couldn't finish; else returns an empty string."""
@@ -112,6 +113,7 @@ class Installation:
         """Writes the unit, and the drop-in unless that is empty. Never ends read-only mode."""
         if drop_in:
             self.service.set_drop_in(drop_in)
+            write_atomically(self.read_only_mark, drop_in)
         self.service.install(unit)
 
     def record(self) -> Record | None:

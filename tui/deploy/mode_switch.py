@@ -14,7 +14,8 @@ import os
 import shutil
 from collections.abc import Callable
 
-from tui.deploy.agent_service import Systemd
+from agent.process.system.folder_owner import agent_account
+from tui.deploy.agent_service import Systemd, read_text, write_atomically
 from tui.deploy.agent_user import give_folder, make_user
 from tui.deploy.host_command import HEARTBEATS, remove_shared_folders
 from tui.deploy.host_config import ConfigFile
@@ -97,12 +98,18 @@ class ModeSwitch:
         if not install.is_read_only():
             self._save_config()
         self._service.set_drop_in(install.order["drop_in"])
-        self.give_folders()
+        self.complete_read_only()
 
-    def give_folders(self) -> None:
-        """Makes the agent's user the owner of the folders that a read-only agent writes."""
-        account = make_user(self._install.code, self._install.home)
-        for folder in (HEARTBEATS, self._install.home):
+    def complete_read_only(self) -> None:
+        """Adds whatever a read-only host lacks, as after an interrupted conversion or the deletion of its drop-in."""
+        install = self._install
+        account = agent_account() or make_user(install.code, install.home)
+        if not self._service.drop_in():
+            respond(step="restoring the deleted drop-in of its read-only agent")
+            self._service.set_drop_in(read_text(install.read_only_mark))
+        if not install.read_only_mark.exists():
+            write_atomically(install.read_only_mark, self._service.drop_in())
+        for folder in (HEARTBEATS, install.home):
             give_folder(folder, account)
 
     def _save_config(self) -> None:
@@ -150,5 +157,6 @@ class ModeSwitch:
             respond(step=notice)
         remove_shared_folders()
         os.sync()
+        install.read_only_mark.unlink(missing_ok=True)
         self._service.set_drop_in("")
         shutil.rmtree(install.root_config)

@@ -410,7 +410,7 @@ class DeployLock:
     """A file lock that allows one deployment at a time on a host.
 
     Entering raises InstallError if the installation belongs to another host. With `recover`, entering also rolls back
-    an interrupted upgrade.
+    an interrupted upgrade. Entering always completes the setup of a read-only host, whose home is unreadable otherwise.
     """
 
     def __init__(self, install: Installation, recover: bool = False) -> None:
@@ -436,9 +436,8 @@ class DeployLock:
                 reported = True
                 time.sleep(0.2)
         self._install.check_home_owner()
-        if self._install.is_read_only() and (self._recover or self._install.owner() is None):
-            # An interrupted conversion can leave the files of the agent's user in a home that belongs to root.
-            ModeSwitch(self._install).give_folders()
+        if self._install.is_read_only():
+            ModeSwitch(self._install).complete_read_only()
         if self._recover and self._install.trial_file.exists():
             respond(step="rolling back to the previous version, because the last upgrade was interrupted")
             VersionTrial(self._install).roll_back()

@@ -18,6 +18,12 @@ from typing import NamedTuple
 
 AGENT_USER = "quarterdeck"
 """The system user that runs the agent of a read-only host."""
+SYSTEM_HOME = Path("/var/lib/quarterdeck")
+READ_ONLY_MARK = Path("/opt/quarterdeck/read-only.conf")
+"""A copy of the drop-in, which exists while SYSTEM_HOME has the files of a read-only agent.
+
+Their owner isn't proof enough: if somebody deletes the drop-in, systemd gives them to root at the next start.
+"""
 PROGRAM_EVENTS = frozenset({"subprocess.Popen", "os.exec", "os.posix_spawn", "os.spawn", "os.system"})
 """Python's audit events for starting a program."""
 
@@ -49,6 +55,8 @@ def agent_owner_of(path: Path) -> Account | None:
     """
     if os.geteuid() != 0:
         return None
+    if path.is_relative_to(SYSTEM_HOME) and READ_ONLY_MARK.exists():
+        return agent_account()
     for folder in (*reversed(path.parents), path):
         try:
             uid = folder.stat().st_uid

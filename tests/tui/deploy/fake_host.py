@@ -382,6 +382,7 @@ class FakeHost:
             patch.setattr(os, "umask", lambda mask: self.process_calls.append(f"umask {mask:03o}"))
             patch.setattr(host_command.grp, "getgrnam", lambda name: dict.fromkeys(self.groups)[name])
             patch.setattr(mode_switch, "make_user", lambda *_: Account(os.geteuid(), os.getegid()))
+            patch.setattr(mode_switch, "agent_account", lambda: None)
             clock = SimpleNamespace(monotonic=lambda: self.now_s, sleep=self._sleep)
             for module in (agent_service, on_host, version_trial):
                 patch.setattr(module, "time", clock)

@@ -11,6 +11,7 @@ from discovery.errors import Refused
 from tests.tui.deploy.fake_fleet import FakeFleet, results
 from tests.tui.deploy.fake_host import OLD, write
 from tui.deploy import mode_change
+from tui.deploy.agent_service import READ_ONLY_DROP_IN
 from tui.deploy.ssh_login import HostError
 
 CURRENT = "0.7.0-dddd"
@@ -58,6 +59,13 @@ def test_later_deploys_and_rollbacks_keep_the_mode(fleet: FakeFleet) -> None:
         "gateway",
         True,
     )
+
+
+def test_deleted_drop_in_is_restored(fleet: FakeFleet) -> None:
+    fleet.start("web-1 --read-only", CURRENT)
+    (fleet.hosts["web-1"].units / READ_ONLY_DROP_IN).unlink()
+    fleet.start("web-1 --kind gateway")
+    assert is_read_only(fleet)
 
 
 def test_conversion_names_the_gaps_and_drains_first(fleet: FakeFleet) -> None:
