@@ -156,7 +156,7 @@ SERVICES = [
           verify=shown("logs web-3/app.1", "no database")),
     Drill("guest-killed", prepare=(s.lxc_guest, shown("services kind:guest", "running")),
           do="kill -9 $(lxc-info -pH mail)", cure=qd("start web-3/mail"),
-          rings=service_failed("mail", "stopped without a request", 2 * LIST_S)),
+          rings=service_failed("mail", "stopped without a request", LIST_S + 20)),
     Drill("dbus-hangs", do=freeze("dbus"), cure=thaw("dbus"),
           rings=not_watched("systemd, web-3", "answer", ASK_SYSTEMD_S + UNWATCHED_S)),
 ]
