@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Mapping
 
 from agent.chain.admin.admin_state import Job
@@ -60,8 +61,8 @@ def _has_passed_with(step: HostStep, services: list[str]) -> bool:
 def muted_services(jobs: Jobs, now_ms: int) -> Iterator[tuple[str, str]]:
     """Yields (host id, name) for each service whose alerts an image job replaces.
 
-    An image job drains no host. The health gate watches the affected services during the turn, and `job failed`
-    stands for them after a failure.
+    An image job drains no host. The health gate watches the affected services during the turn. After a failure,
+    `job failed` replaces only the alerts of the services that it names.
     """
     for job_id, (job, progress) in jobs.items():
         if job.args.images is None:
@@ -70,6 +71,19 @@ def muted_services(jobs: Jobs, now_ms: int) -> Iterator[tuple[str, str]]:
         if job.wanted != "cancelled" and recovered_by(jobs, job_id) is None:
             hosts.update(stopped_by(job, progress))
         for host in hosts:
-            report = progress.steps[host].images
-            if report is not None and turn_ms(job, progress, host, now_ms) < mute_limit_ms(job):
-                yield from ((host, name) for name in report.affected)
+            if turn_ms(job, progress, host, now_ms) < mute_limit_ms(job):
+                yield from ((host, name) for name in _covered_services(progress.steps[host]))
+
+
+def _covered_services(step: HostStep) -> list[str]:
+    if step.images is None:
+        return []
+    if step.stage != "failed":
+        return step.images.affected
+    # A Quadlet's unit and container are one service. Podman's default name for the container is `systemd-UNIT`.
+    named = {_quadlet_stem(word) for word in re.findall(r"[\w.@-]+", step.reason or "")}
+    return [name for name in step.images.affected if _quadlet_stem(name) in named]
+
+
+def _quadlet_stem(name: str) -> str:
+    return name.removeprefix("systemd-").removesuffix(".service")

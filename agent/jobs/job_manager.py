@@ -577,7 +577,7 @@ class JobManager:
         # An operator's own drain or maintenance still mutes the host.
         state = self._chains.admin.state()
         by_jobs = (host for host in unmuted & drained if not state.desired(host).planned.keys() - {"cordon"})
-        return Turns(muted | {host for host, _ in services}, frozenset(by_jobs), services)
+        return Turns(muted, frozenset(by_jobs), services)
 
     def _past_grace(self, abandoned: set[str]) -> set[str]:
         """Returns the hosts that have been in `abandoned` for ABANDONED_GRACE_S, and so should alert again.

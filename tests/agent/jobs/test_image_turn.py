@@ -8,6 +8,7 @@ import pytest
 from agent.core.lists.jobs import ListedJob, job_problems
 from agent.core.lists.problem import Rank
 from agent.core.ops.job_args import ImageArgs, JobArgs
+from agent.jobs.job_state import Turns
 from agent.patches.package_state import Plan, StaleUnits
 from agent.spec.compat import needed_levels
 from discovery import levels
@@ -60,6 +61,17 @@ def test_failed_update_stops_alerts_and_mutes_its_service_until_the_rollback(mes
     assert versions(mesh) == ["1", "1", "1"]
     assert [problem.rank for problem in problems(mesh)] == [Rank.HEALTHY] * 3
     assert not mesh.hosts[1].manager.turns().services
+
+
+def test_failed_update_mutes_neither_checks_nor_services_that_its_alert_omits(mesh, host, registry):
+    for name in ("db", "cache"):
+        host.containers.add(f"shop/{name}", name)
+    registry.release("cache", "2")
+    registry.release("app", "bad")
+    mesh.play(UPDATE, seconds=15)
+    assert len(host.manager.turns().services) == 3
+    mesh.run(30)
+    assert host.manager.turns() == Turns(services={(host.id, "shop-app")})
 
 
 @pytest.mark.parametrize("end", ["cancel", "an hour"])
