@@ -28,7 +28,7 @@ REQUEST_TIMEOUT_S = 45.0
 CLEANUP_TIMEOUT_S = 10.0
 _RATE_LIMITED = re.compile(r"too ?many ?requests|(?<!\S)429\b|rate limit", re.IGNORECASE)
 _TIMED_OUT = re.compile(r"(i/o|handshake) timeout|(timeout|deadline) exceeded", re.IGNORECASE)
-_DENIED = re.compile(r"unauthorized|denied:|is denied|authentication required|no basic auth", re.IGNORECASE)
+DENIED = re.compile(r"unauthorized|denied:|is denied|authentication required|no basic auth", re.IGNORECASE)
 _NOT_FOUND = re.compile(r"(manifest|name) unknown", re.IGNORECASE)
 
 
@@ -81,7 +81,7 @@ def _explain(error: EngineRefused, registry: str, login_hint: str) -> RegistryEr
         return RegistryError(f"too many requests (429) to {registry}", stops_registry=True)
     if _TIMED_OUT.search(error.message):
         return _timeout_error(registry)
-    if error.status == 401 or _DENIED.search(error.message):
+    if error.status == 401 or DENIED.search(error.message):
         return RegistryError(f"access denied by {registry}; {login_hint}")
     if _NOT_FOUND.search(error.message):
         return RegistryError(f"tag not found at {registry}")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 import re
 from collections.abc import Sequence
 from functools import cached_property
@@ -10,6 +11,7 @@ from pathlib import Path
 
 from agent.host.services.containers.container_state import mapping
 from agent.images.reference import parse_reference
+from agent.images.registry import DENIED
 from agent.images.running import RunningImage
 from agent.images.update.differences import find_differences
 from agent.images.update.engines import QUERY_TIMEOUT_S, RESTART_TIMEOUT_S, Inspection, run_engine
@@ -22,11 +24,13 @@ from discovery.wording import some_names
 logger = logging.getLogger(__name__)
 
 _NAME = re.compile(r"\w[\w.-]*", re.ASCII)
+_ALL_PROFILES = ("--profile", "*")
+_CONFIG = ("config", "--format", "json")
 _MISSING_VARIABLE = re.compile(r"required variable (\w+) is missing")
 
 
 class ComposeProject:
-    """Runs Compose for one project, as the owner of its files. `member` is any container of the project.
+    """Runs Compose for one project, as the user that `compose_user` chooses. `member` is any container of the project.
 
     The constructor and all methods raise UpdateError.
     """
@@ -38,13 +42,14 @@ class ComposeProject:
             raise UpdateError("the name of its project is not valid")
         self._files = files
         self._member = member
-        self.uid = compose_user(files, member.socket)
+        self._uid = compose_user(files, member.socket)
+        self._service_configs: dict[str, Inspection] = {}
 
     def definition(self, found: FoundService) -> Inspection:
         """Returns a service as the project's files define it now."""
         name = found.service.image.service or ""
-        definition = mapping(mapping(self._config.get("services")).get(name))
-        if not definition or not _NAME.fullmatch(name):
+        definition = mapping(mapping(self._config(found).get("services")).get(name))
+        if not definition:
             raise UpdateError("its Compose files no longer have this service")
         return definition
 
@@ -62,21 +67,33 @@ class ComposeProject:
             # A container that Compose didn't finish creating may lack some of its networks.
             if container.name == final_name(container):
                 defaults = found.images[str(container.details.get("Image"))]
-                differences += find_differences(self._config, definition, container.details, defaults)
+                differences += find_differences(self._config(found), definition, container.details, defaults)
             elif found.unfinished is None and container.pid is not None:
                 differences.append("container name")
         if differences:
             names = some_names(dict.fromkeys(differences), 6)
             raise UpdateError(f"its files differ from its running container: {names}")
 
+    def pull(self, found: FoundService, name: str) -> None:
+        """Downloads a service's image. Like the check, tries the owner's login first, and then that of the agent's user."""
+        platform = self.definition(found).get("platform")
+        options = [f"--platform={platform}"] if platform else []
+        try:
+            run_engine(self._member, "pull", *options, name, uid=self._uid, timeout_s=None)
+        except UpdateError as error:
+            if self._uid == os.geteuid() or not DENIED.search(str(error)):
+                raise
+            logger.debug("%s: the registry denies its owner access, so the agent's user pulls", found.key)
+            run_engine(self._member, "pull", *options, name, timeout_s=None)
+
     def recreate(self, services: Sequence[FoundService]) -> None:
         """Starts services with the images that their tags name now. One command keeps the order of `depends_on`."""
         for found in services:
             self._remove_temporary_names(found)
         names = [str(found.service.image.service) for found in services]
-        self._compose(
-            "up", "-d", "--no-deps", "--no-build", "--pull", "never", *names, timeout_s=RESTART_TIMEOUT_S
-        )
+        profiles = () if self._whole_config is None else _ALL_PROFILES
+        options = ("-d", "--no-deps", "--no-build", "--pull", "never")
+        self._compose(*profiles, "up", *options, *names, timeout_s=RESTART_TIMEOUT_S)
 
     def _remove_temporary_names(self, found: FoundService) -> None:
         """Cleans up after an interrupted `compose up`, which Compose itself doesn't do.
@@ -97,10 +114,31 @@ class ComposeProject:
                 run_engine(self._member, "rm", twin.id)
             run_engine(self._member, "rename", container.id, name)
 
+    def _config(self, found: FoundService) -> Inspection:
+        """Returns the resolved project, or at least the part that a service needs."""
+        name = found.service.image.service or ""
+        if not _NAME.fullmatch(name):
+            raise UpdateError("the name of its service is not valid")
+        if self._whole_config is not None:
+            return self._whole_config
+        if name not in self._service_configs:
+            self._service_configs[name] = self._read_config(
+                *_CONFIG, name
+            )  # enables only this service's profiles
+        return self._service_configs[name]
+
     @cached_property
-    def _config(self) -> Inspection:
+    def _whole_config(self) -> Inspection | None:
+        """The project with all profiles; None if that is invalid, as when an unused profile lacks its env file."""
         try:
-            output = self._compose("config", "--format", "json")
+            return self._read_config(*_ALL_PROFILES, *_CONFIG)
+        except UpdateError:
+            logger.debug("project %s can't be read with all profiles", self._files.project)
+            return None
+
+    def _read_config(self, *arguments: str) -> Inspection:
+        try:
+            output = self._compose(*arguments)
             return mapping(host_json(output.replace(b"$$", b"$")))  # Compose escapes each `$` in its output
         except (UpdateError, ValueError) as error:
             # Compose's own message can quote a line of an env file.
@@ -113,7 +151,7 @@ class ComposeProject:
 
     def _compose(self, *arguments: str, timeout_s: float = QUERY_TIMEOUT_S) -> bytes:
         files = self._files
-        options = ["-p", files.project, "--project-directory", files.folder, "--profile", "*"]
+        options = ["-p", files.project, "--project-directory", files.folder]
         for name in files.config_files:
             options += ["-f", str(Path(files.folder, name))]
         for name in files.env_files:
@@ -125,7 +163,7 @@ class ComposeProject:
             "compose",
             *options,
             *arguments,
-            uid=self.uid,
+            uid=self._uid,
             variables=variables,
             timeout_s=timeout_s,
         )

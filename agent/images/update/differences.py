@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from posixpath import join, normpath
 
+from agent.host.services.containers.compose import PREFIX
 from agent.host.services.containers.container_inspection import STORAGE_ID
 from agent.host.services.containers.container_state import mapping
 from agent.images.update.engines import Inspection, config_of, items
@@ -38,8 +39,10 @@ def find_differences(
     devices = {mapping(device).get("PathOnHost") for device in items(host_config.get("Devices"))}
     if _defined_devices(service) != devices:
         found.append("devices")
-    if bool(service.get("privileged")) != bool(host_config.get("Privileged")):
-        found.append("privileged")
+    found += _changed_privileges(service, host_config)
+    found += _changed_runtime(service, container, defaults)
+    if _gets_another_name(service, container):
+        found.append("container name")
     if not _has_same_networks(project, service, container):
         found.append("networks")
     return found
@@ -90,6 +93,60 @@ def _changed_process(service: Inspection, config: Inspection, defaults: Inspecti
         yield "entrypoint"
     if (service.get("user") or defaults.get("User") or "") != (config.get("User") or ""):
         yield "user"
+
+
+def _changed_privileges(service: Inspection, host_config: Inspection) -> Iterator[str]:
+    for key, field in (("privileged", "Privileged"), ("read_only", "ReadonlyRootfs")):
+        if bool(service.get(key)) != bool(host_config.get(field)):
+            yield key
+    for key, field in (("cap_add", "CapAdd"), ("cap_drop", "CapDrop")):
+        if _capabilities(service.get(key)) != _capabilities(host_config.get(field)):
+            yield key
+    if (service.get("pid") == "host") != (host_config.get("PidMode") == "host"):
+        yield "pid"
+
+
+def _capabilities(names: object) -> set[str]:
+    return {str(name).upper().removeprefix("CAP_") for name in items(names)}
+
+
+def _changed_runtime(service: Inspection, container: Inspection, defaults: Inspection) -> Iterator[str]:
+    config = config_of(container)
+    host_config = mapping(container.get("HostConfig"))
+    restart = str(service.get("restart") or "no").partition(":")[0]
+    actual_restart = mapping(host_config.get("RestartPolicy")).get("Name") or "no"
+    # `restart_policy` overrides `restart`, and versions of Compose translate it differently.
+    if restart != actual_restart and not mapping(service.get("deploy")).get("restart_policy"):
+        yield "restart"
+    folder = service.get("working_dir") or defaults.get("WorkingDir") or "/"
+    if normpath(str(folder)) != normpath(str(config.get("WorkingDir") or "/")):
+        yield "working_dir"
+    if _defined_probe(service, defaults) != items(mapping(config.get("Healthcheck")).get("Test")):
+        yield "healthcheck"
+    tmpfs_paths = {normpath(str(entry).partition(":")[0]) for entry in items(service.get("tmpfs"))}
+    if tmpfs_paths != set(map(normpath, mapping(host_config.get("Tmpfs")))):
+        yield "tmpfs"
+
+
+def _defined_probe(service: Inspection, defaults: Inspection) -> list[object]:
+    """Returns the command of the health check that a new container would get."""
+    check = mapping(service.get("healthcheck"))
+    if check.get("disable"):
+        return ["NONE"]
+    return items(check.get("test") or mapping(defaults.get("Healthcheck")).get("Test"))
+
+
+def _gets_another_name(service: Inspection, container: Inspection) -> bool:
+    """Returns True if Compose would rename the container, as it does with `shop_app_1` from Compose 1.
+
+    Other containers may use the name as a host name, and the health gate would wait for it.
+    """
+    name = str(container.get("Name")).removeprefix("/")
+    if service.get("container_name"):
+        return name != service["container_name"]
+    labels = mapping(config_of(container).get("Labels"))
+    parts = [labels.get(PREFIX + key) for key in ("project", "service", "container-number")]
+    return all(parts) and name != "-".join(map(str, parts))
 
 
 def _changed_mounts(

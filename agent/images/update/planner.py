@@ -244,17 +244,12 @@ class Planner:
         for change in changes:
             self._save_previous(change)
         service = changes[0].service
-        uid = None
-        options = []
-        if service.files is not None:
-            project = self._safety.project_of(service)
-            uid = project.uid  # the owner of the files has the registry's login
-            platform = project.definition(self._services[service.key]).get("platform")
-            if platform:
-                options.append(f"--platform={platform}")
         name = f"{service.image.reference.repository}@{changes[0].digest}"
         try:
-            run_engine(service.image, "pull", *options, name, uid=uid, timeout_s=None)
+            if service.files is None:
+                run_engine(service.image, "pull", name, timeout_s=None)
+            else:
+                self._safety.project_of(service).pull(self._services[service.key], name)
         except UpdateError as error:
             raise UpdateError(f"{service.key}: {error}") from None
         flush_storage(service.image)

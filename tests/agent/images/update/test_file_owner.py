@@ -1,7 +1,10 @@
 """Tests as whom Compose runs, with real files, users and processes."""
 
+import grp
 import os
 import pwd
+import tempfile
+from pathlib import Path
 
 import pytest
 
@@ -11,6 +14,14 @@ from agent.images.update.engines import run_tool
 from agent.images.update.file_owner import compose_user
 from agent.images.update.plan import ComposeFiles, UpdateError
 from tests.needs import need
+
+
+@pytest.fixture
+def tmp_path():
+    """A folder that other users can enter, unlike that of pytest."""
+    with tempfile.TemporaryDirectory(dir="/tmp") as name:
+        Path(name).chmod(0o755)
+        yield Path(name)
 
 
 @pytest.fixture
@@ -42,6 +53,23 @@ def test_root_never_runs_compose_for_files_that_another_user_controls(tmp_path, 
         compose_user(files, socket)
 
 
+def test_root_runs_compose_for_an_owner_who_needs_sudo(tmp_path, files, monkeypatch):
+    socket = tmp_path / "socket"
+    owner = pwd.getpwnam("daemon")
+    monkeypatch.setattr("agent.images.update.file_owner._SUDO_GROUPS", ("daemon",))
+    os.chown(tmp_path / "shop", owner.pw_uid, owner.pw_gid)
+    (tmp_path / "shop").chmod(0o775)
+    assert compose_user(files, str(socket)) == 0
+    os.chown(socket, owner.pw_uid, 0)
+    assert compose_user(files, str(socket)) == owner.pw_uid
+    (tmp_path / "shop/.env").chmod(0o600)
+    assert compose_user(files, str(socket)) == 0
+
+    monkeypatch.setattr(grp, "getgrgid", lambda gid: grp.struct_group(("daemon", "x", gid, ["nobody"])))
+    with pytest.raises(UpdateError, match="other users can change"):
+        compose_user(files, str(socket))
+
+
 def test_project_whose_files_are_elsewhere_is_held_back(tmp_path, files):
     (tmp_path / "real/compose.yaml").unlink()
     with pytest.raises(UpdateError, match="is not on this host"):
@@ -65,4 +93,4 @@ def test_error_of_compose_config_is_not_quoted(tmp_path, files, monkeypatch):
         socket=str(tmp_path / "socket"), is_podman=False, name="app", image="app", image_id="1"
     )
     with pytest.raises(UpdateError, match=r"^`docker compose config` fails in \S+$"):
-        _ = ComposeProject(files, member)._config
+        ComposeProject(files, member)._read_config("config")

@@ -3,7 +3,9 @@
 import pytest
 
 from agent.images.tag_checks import load_checks
+from agent.images.update import compose_project, engines
 from agent.images.update.main import preview
+from agent.images.update.plan import UpdateError
 from agent.images.update.quadlet import is_same_command
 from tests.agent.images.update.model_engine import COMPOSE, sha, tag_of
 
@@ -50,6 +52,14 @@ HOLD_BACKS = {
     "container: entrypoint": edit(entrypoint=["sh"]),
     "container: devices": edit(devices=["/dev/dri:/dev/dri"]),
     "container: privileged": edit(privileged=True),
+    "container: cap_add": edit(cap_add=["SYS_ADMIN"]),
+    "container: read_only, pid": edit(read_only=True, pid="host"),
+    "container: restart": edit(restart="always"),
+    "container: working_dir": edit(working_dir="/www"),
+    "container: healthcheck": edit(healthcheck={"test": ["CMD", "hunter2"]}),
+    "container: tmpfs": edit(tmpfs=["/data"]),
+    "container: container name": edit(container_name="store"),
+    "running container: container name": label(f"{COMPOSE}container-number", "1"),
     "container: label auth": edit(labels={"auth": "hunter2"}),
     "container: networks": edit(network_mode="host"),
     "container: number of replicas": edit(deploy={"replicas": 2}),
@@ -86,6 +96,52 @@ def test_unsafe_service_is_held_back_with_the_reason_while_others_are_updated(en
     assert "hunter2" not in str(plan)
     assert (engine.named("shop-app")["Id"], engine.tags[tag_of("app")]) == before
     assert engine.versions()["shop-db"] == "2"
+
+
+def test_settings_that_compose_and_docker_spell_differently_are_equal(engine):
+    definition = {
+        "container_name": "shop-app",
+        "cap_add": ["net_admin"],
+        "restart": "on-failure:3",
+        "tmpfs": ["/run:size=1m"],
+        "working_dir": "/www/",
+        "healthcheck": {"disable": True},
+    }
+    engine.add("shop/app", "app", **definition)
+    container = engine.named("shop-app")
+    container["Config"].update(WorkingDir="/www", Healthcheck={"Test": ["NONE"]})
+    container["HostConfig"].update(
+        CapAdd=["CAP_NET_ADMIN"], RestartPolicy={"Name": "on-failure"}, Tmpfs={"/run": "size=1m"}
+    )
+    assert engine.update().held == {}
+
+
+def test_unused_profile_that_compose_rejects_holds_nothing_back(engine, monkeypatch):
+    def run(argv, *_):
+        if "--profile" in argv:
+            raise UpdateError("env file gpu.env not found")
+        return engine.run(argv[:-1] if "config" in argv else argv)
+
+    monkeypatch.setattr(engines, "run_tool", run)
+    engine.add("shop/app", "app")
+    engine.registry.release("app", "2")
+    engine.update()
+    assert engine.versions() == {"shop-app": "2"}
+
+
+@pytest.mark.parametrize(("error", "version"), [("no basic auth credentials", "2"), ("toomanyrequests", "1")])
+def test_login_of_the_agent_is_used_only_if_the_owner_is_denied(engine, monkeypatch, error, version):
+    def run(argv, uid, *_):
+        if argv[1] == "pull" and uid is not None:
+            raise UpdateError(error)
+        return engine.run(argv)
+
+    monkeypatch.setattr(engines, "run_tool", run)
+    monkeypatch.setattr(compose_project, "compose_user", lambda files, socket: 54321)
+    engine.add("shop/app", "app")
+    engine.registry.release("app", "2")
+    engine.update()
+    assert engine.versions() == {"shop-app": version}
 
 
 QUADLET_HOLD_BACKS = {
