@@ -79,8 +79,9 @@ async def _read_fingerprint(interval_s: float, health_checked: Collection[str]) 
             if summary.state != "created" and _minimum_age_s(age) <= interval_s:
                 return None
             health = summary.status[age.end() :] if age else ""
-            # The list lacks the error of a failed start. That of Podman also lacks the health.
-            is_complete = summary.state == "running" and (bool(health) or summary.id not in health_checked)
+            # The list lacks the error of a failed start or health check. That of Podman also lacks the health.
+            is_healthy = "(healthy)" in health or (not health and summary.id not in health_checked)
+            is_complete = summary.state == "running" and is_healthy
             details = health if is_complete else await _inspected_state(engine, summary.id)
             states.add((summary.id, summary.names, summary.state, details))
     return hash(frozenset(states))

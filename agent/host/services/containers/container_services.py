@@ -15,14 +15,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import msgspec
 
 from agent.core.api.logs import SentLine
-from agent.core.daemon_health import DaemonHealth
-from agent.core.lists.daemons import PAUSED_REASON
 from agent.core.lists.listing import Report, UnreadSource
 from agent.core.reading import NEVER, READ_TIMEOUT_S, Reading
 from agent.host.services.containers.compose import (
     all_dependencies,
-    project_of,
-    service_of,
     start_orders,
     with_dependencies,
 )
@@ -31,19 +27,15 @@ from agent.host.services.containers.container_exit_causes import ExitCauses, is_
 from agent.host.services.containers.container_inspection import (
     STORAGE_ID,
     Container,
-    age_ms,
     inspect_all,
     inspect_container,
 )
 from agent.host.services.containers.container_logs import read_container_log
+from agent.host.services.containers.container_rows import ContainerDescriber, with_start_error
 from agent.host.services.containers.container_state import (
     PODMAN_CLEANUP_MS,
-    container_health,
     container_state,
-    failing_since_ms,
-    may_exit,
     parse_time_ms,
-    read_health_check,
 )
 from agent.host.services.containers.container_units import (
     BootRules,
@@ -130,8 +122,6 @@ class Containers:
         self._had_program: dict[Path, bool] = {}
         """True for each engine whose executable was found at its first response. An agent in a container finds none."""
         self._watched_ends = ends or ExitTracker()
-        self._adopted_names = wanted_as
-        """Returns a map from container name to the daemon in the spec that manages the container."""
         self._stopped_by = stopped_by
         self.exit_causes = ExitCauses(self._watched_ends)
         self._needs_polling = False
@@ -145,14 +135,17 @@ class Containers:
         self._engines: dict[Path, Reading[list[_CachedContainer]]] = {}
         self._unsettled_by_engine: dict[Path, set[str]] = {}
         self._changes: ContainerChanges | None = None
+        self._listed_failures: list[Service] = []
         self._failed: list[Service] = []
+        """Last result of `failed`. `_listed_failures` is newer if another caller has listed the containers since."""
         self.transitions: dict[tuple[str, str], State] = {}
         """State to show while a command of `ContainerControl` is in flight, by container id and verb."""
+        self._describer = ContainerDescriber(wanted_as, stopped_by, self.transitions)
 
     @property
     def needs_polling(self) -> bool:
         """True if the containers must be polled again even without a start or exit, as when a grace period ends."""
-        return self._needs_polling or self._has_grace_ended()
+        return self._needs_polling or self._has_grace_ended() or self._has_unreported_change()
 
     def _has_grace_ended(self) -> bool:
         return any(each.due_s <= time.monotonic() for each in self._expected.values())
@@ -194,7 +187,11 @@ class Containers:
         has_health_status = any(each.row.health for each in rows.values())
         self._needs_polling = bool(self._discovery.reason) or has_stale_engine or has_health_status
         self.exit_causes.retain(self.names.keys())
-        return Report([each.row for each in rows.values()], unread=self.unread())
+        listed = [each.row for each in rows.values()]
+        self._listed_failures = [
+            row for row in listed if (row.bad or row.note) and row.name not in self.unsettled
+        ]
+        return Report(listed, unread=self.unread())
 
     def last_rows(self) -> list[Service]:
         """Returns the containers as they were last listed, without a request to an engine."""
@@ -363,20 +360,22 @@ class Containers:
         """
         if not (force or self._needs_inspection() or await self._may_have_changed()):
             return self._failed
-        report = await self.rows(READ_TIMEOUT_S + 1)
-        before = {(row.name, row.reason) for row in self._failed}
-        self._failed = [
-            row for row in report.rows if (row.bad or row.note) and row.name not in self.unsettled
-        ]
-        if self._needs_inspection() or before != {(row.name, row.reason) for row in self._failed}:
+        await self.rows(READ_TIMEOUT_S + 1)
+        if self._needs_inspection():
             self._changes = None  # the last list doesn't belong to this result
+        self._failed = self._listed_failures
         return self._failed
+
+    def _has_unreported_change(self) -> bool:
+        """Returns True if the last listing, such as a client's, found other failures than `failed` last returned."""
+        listed = {(row.name, row.reason) for row in self._listed_failures}
+        return listed != {(row.name, row.reason) for row in self._failed}
 
     def _needs_inspection(self) -> bool:
         """Returns True if a failure can begin or end although the engines' lists of containers stay the same."""
         is_stale = bool(self._discovery.reason) or any(reading.ago_ms for reading in self._readings())
         is_swarm_manager = any(swarm.manager.value is not None for swarm in self._swarms.values())
-        return is_stale or is_swarm_manager or self._has_grace_ended()
+        return is_stale or is_swarm_manager or self._has_grace_ended() or self._has_unreported_change()
 
     async def _may_have_changed(self) -> bool:
         from agent.host.services.containers.container_changes import ContainerChanges  # lazy: needs an engine
@@ -397,7 +396,7 @@ class Containers:
 
         described = []
         for each, was_stopped, crash in zip(listed, stopped, crashes, strict=True):
-            row = with_crash(self.describe(each, rules, was_stopped), crash)
+            row = with_crash(self._describer.describe(each, rules, was_stopped), crash)
             dependents = tuple(other.name for other in each.dependents(namespace_users))
             row = msgspec.structs.replace(row, dependents=dependents, start_order=orders.get(each.id))
             row = await self._with_failure_details(engine, each, row)
@@ -444,7 +443,7 @@ class Containers:
         """
         error = await self.exit_causes.start_error(container) if row.wanted_as is None else None
         if error is not None and not self._stopped_by(row.name):
-            return _with_start_error(row, error)
+            return with_start_error(row, error)
 
         if row.one_off and row.state == "failed":
             is_established = self._expected_of(engine).is_established(row.name)
@@ -460,58 +459,6 @@ class Containers:
         if row.bad and row.reason and not row.reason.endswith(ABRUPT_KILL_REASONS):
             return msgspec.structs.replace(row, log_line=await self.exit_causes.cause_in_log(container))
         return row
-
-    def _effective_state(self, container: Container, was_stopped: bool) -> tuple[State, str | None, bool]:
-        """Returns a container's (state, reason, has failed). An unsuccessful exit after a stop request is `stopped`."""
-        state, reason, has_failed = container_state(container.state)
-        stopped_by = None if container.state.get("OOMKilled") else self._stopped_by(container.name)
-        is_requested_stop = state == "failed" and bool(was_stopped or stopped_by)
-        if not is_requested_stop:
-            return state, reason, has_failed
-        if not stopped_by and container.name in self._adopted_names():
-            # This node may have stopped the container itself; the adopting daemon has the reason.
-            return "stopped", None, False
-        exit_detail = f" ({reason})" if reason and reason != "killed by SIGKILL" else ""
-        return "stopped", f"stopped by {stopped_by or 'somebody on its host'}{exit_detail}", False
-
-    def describe(self, container: Container, rules: BootRules, was_stopped: bool) -> Service:
-        """Converts an inspected container to a service row. `was_stopped` means that a stop request caused its last exit."""
-        state, reason, has_failed = self._effective_state(container, was_stopped)
-        condition = container_health(container.state) if state == "running" else None
-        health, _ = condition or (None, "")
-        # `transitions` has the state to show, such as `stopping`, for each operator command in progress.
-        in_flight = [shown for (id_, _), shown in self.transitions.items() if id_ == container.id]
-        if state == "running" and in_flight:
-            state = in_flight[0]  # Docker reports a stopping container as running until it has exited
-
-        since = container.state.get("StartedAt" if state == "running" else "FinishedAt")
-        enabled = container.starts_at_boot(rules)
-        unhealthy_since_ms = failing_since_ms(container.state) if state == "running" else None
-        return Service(
-            name=container.name,
-            kind="container",
-            state=state,
-            reason=reason,
-            since_ms=age_ms(since),
-            pid=container.pid,
-            restarts=container.restarts,
-            enabled=enabled,
-            by_hand=state == "running" and enabled is False,  # won't come back after a reboot
-            health=None if health is None else health.value,
-            wanted_as=self._adopted_names().get(container.name),  # the spec's daemon that manages it
-            bad=has_failed or health is DaemonHealth.UNHEALTHY,
-            one_off=container.policy == "no",
-            ports=container.published_ports,
-            published=container.published_addresses or None,
-            project=project_of(container),
-            compose_service=service_of(container),
-            image=container.image_name,
-            engine=container.engine.name,
-            note=PAUSED_REASON if container.paused and container.name not in self._adopted_names() else None,
-            unhealthy_ms=max(0, wall_ms() - unhealthy_since_ms) if unhealthy_since_ms else None,
-            may_exit=may_exit(container.name, container.details),
-            health_check=read_health_check(container.state) if state == "running" else None,
-        )
 
     async def find(self, name: str) -> Container | None:
         """Finds a container by name in any engine that responds."""
@@ -561,23 +508,6 @@ class Containers:
         container = (await self.look_up(name)).required(name)
         async for line in read_container_log(container, self.find, limit, follow, since_ms):
             yield line
-
-
-def _with_start_error(row: Service, error: str) -> Service:
-    """Returns the row of a container that couldn't start, marked as failed with `error` as the reason.
-
-    A container that has no restart policy and isn't a Compose service raises no alert, because it may just be a
-    mistyped `docker run`.
-    """
-    is_compose_service = row.project is not None and not row.may_exit
-    return msgspec.structs.replace(
-        row,
-        state="failed",
-        reason=f"can't start: {error}",
-        since_ms=None,  # engines don't record the time of a failed start
-        bad=True,
-        one_off=row.one_off and not is_compose_service,
-    )
 
 
 def _is_unsettled(container: Container) -> bool:

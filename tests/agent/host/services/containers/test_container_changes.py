@@ -59,6 +59,7 @@ def test_container_is_inspected_if_it_may_have_restarted(poll_after, before, aft
         ("Up 3 hours", "Up 3 hours", HEALTHY, UNHEALTHY),
         ("Up 3 hours", "Exited (3) 5 seconds ago", {}, {"Status": "exited", "Running": False, "ExitCode": 3}),
         ("Created", "Created", CREATED, {"Error": "port is already allocated"}),
+        ("Up 3 hours (unhealthy)", "Up 3 hours (unhealthy)", HEALTHY, UNHEALTHY),  # flapping
         ("Up 3 hours", None),
     ],
 )

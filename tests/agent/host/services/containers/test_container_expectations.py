@@ -338,3 +338,14 @@ def test_container_that_crashes_right_after_a_stop_and_start_is_judged_by_its_ea
     host.engine.starts()
     host.engine.ends(1)
     assert host.problems() == [(verdict, "exit status 1")]
+
+
+def test_idle_poll_reports_a_missing_container_that_another_request_found_first(host):
+    host.problems()
+    host.exits(0, on_request=True)
+    host.engine.status_text = "Exited (0) 6 minutes ago"
+    host.start_agent("second", 200)
+    assert host.run(host.containers.failed(force=False)) == []
+    host.boot = ("second", 300_000)
+    host.run(host.containers.rows())
+    assert [row.name for row in host.run(host.containers.failed(force=False))] == ["box"]

@@ -10,7 +10,7 @@ import pytest
 from agent.host.services.containers.container_ends import ExitTracker
 from agent.host.services.containers.container_exit_causes import ExitCauses
 from agent.host.services.containers.container_inspection import Container
-from agent.host.services.containers.container_services import Containers
+from agent.host.services.containers.container_rows import ContainerDescriber
 from agent.host.services.containers.container_units import BootRules
 from agent.host.services.containers.swarm import TASK_NAME_LABEL, Swarm
 from agent.host.services.failing import FailingServices
@@ -78,7 +78,7 @@ class Cluster:
 
     def failing(self, after_s=0):
         self.clock.advance(after_s)
-        describe = Containers(dict, lambda name: None).describe
+        describe = ContainerDescriber(dict, lambda name: None, {}).describe
         listed = [(each, describe(each, BootRules(None), False)) for each in self.containers]
         self.slots = asyncio.run(self.swarm.rows(self, listed))
         rows = self.slots + [Swarm.without_task_failure(*each) for each in listed]
