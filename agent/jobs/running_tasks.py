@@ -1,6 +1,8 @@
 """Finds the running tasks, such as backups, that an upgrade or reboot would interrupt.
 
-Tasks are oneshot units, timer-driven services, `cron` and `at` jobs, and commands started over ssh or by `qd run`.
+Tasks are oneshot units, timer-driven services, `cron` and `at` jobs, commands started over ssh or by `qd run`, and
+Proxmox's backups and migrations.
+
 Daemons that a timer or cron has started are excluded, because a reboot would wait for them forever.
 """
 
@@ -50,6 +52,13 @@ BOOT_MS = 300_000
 ROLLOUT_COMMAND = re.compile(
     r"^(\S*python\S* (-\S+ )*)?(\S*/)?qd (\S+ )*?(patch|reboot|images update|--rolling)( |$)"
 )
+PROXMOX_TASK_TYPES = {
+    "backup": "vzdump",
+    "restore": "qmrestore|vzrestore",
+    "migration": "qmigrate|vzmigrate|migrateall",
+    "disk copy": "qmclone|vzclone|qmmove|move_volume",
+}
+"""Pattern of the types of Proxmox's tasks, for each activity that a reboot would abort."""
 
 Processes = Mapping[int, Process]
 
@@ -88,12 +97,12 @@ class RunningTasks:
         return [task.label for task in tasks if task.run in self._first_runs[task.key]]
 
     def _process_tasks(self, processes: Processes) -> list[Task]:
-        """Returns the running cron jobs, ssh commands and `qd run` commands. Does blocking I/O."""
+        """Returns the running Proxmox tasks, cron jobs, ssh commands and `qd run` commands. Does blocking I/O."""
         names = {pid: program_name(pid) for pid in processes}
         origins = {job: f"{names[job.parent]} job" for job in _cron_jobs(processes, names)}
         origins |= dict.fromkeys(self._ssh_commands.working(processes, names), "ssh command")
         origins |= dict.fromkeys(_operator_commands(self._context, processes), "qd run")
-        tasks = []
+        tasks = _proxmox_tasks(processes, names)
         for process, origin in origins.items():
             tree = process_tree(processes, process.pid)
             if _is_daemon_by_age(process) or _waits_for_reboot(tree):
@@ -185,6 +194,21 @@ def _cron_jobs(processes: Processes, names: Mapping[int, str]) -> list[Process]:
             continue
         jobs.append(process)
     return jobs
+
+
+def _proxmox_tasks(processes: Processes, names: Mapping[int, str]) -> list[Task]:
+    """Finds Proxmox's tasks by the titles of their workers. Unlike a guest's lock, a worker can't outlive its task."""
+    tasks = []
+    for pid, process in processes.items():
+        if not names[pid].startswith("task") or process.uid != 0 or process.container or process.guest:
+            continue
+        for activity, types in PROXMOX_TASK_TYPES.items():
+            title = re.compile(rf"^task UPID:([^:]+:){{4}}({types}):")
+            if command_matches(pid, title) and not command_matches(
+                process.parent, title
+            ):  # forks keep the title
+                tasks.append(Task(command_of(pid), pid, f"{activity} (Proxmox task, pid {pid})"))
+    return tasks
 
 
 def _operator_commands(context: NodeContext, processes: Processes) -> list[Process]:

@@ -337,3 +337,19 @@ def test_later_cron_job_with_other_arguments_also_blocks(system):
     system.blockers()
     system.spawn(5, 3, "backup mail")
     assert len(system.blockers()) == 2
+
+
+@pytest.mark.parametrize(
+    ("task", "blockers"),
+    [
+        ("vzdump:", ["backup (Proxmox task, pid 50)"]),
+        ("qmigrate:100", ["migration (Proxmox task, pid 50)"]),
+        ("vzrestore:101", ["restore (Proxmox task, pid 50)"]),
+        ("vncproxy:100", []),
+    ],
+)
+def test_proxmox_task_blocks_if_it_copies_data(system, task, blockers):
+    title = f"task UPID:pve1:00000032:0001E240:69A53C73:{task}:root@pam:"
+    system.spawn(50, 1, title)
+    system.spawn(51, 50, title)
+    assert system.blockers() == blockers
