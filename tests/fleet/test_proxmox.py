@@ -68,9 +68,8 @@ def control(fleet, node, verb, target, effect):
         assert running.result().returncode == 0, running.result()
 
 
+@pytest.mark.soak
 def test_crash_notifies_once_and_a_requested_stop_does_not(fleet, node, tmp_path):
-    shop = guests(fleet)["shop"]
-    assert (shop["engine"], shop["guest_id"], shop["guest_type"]) == ("proxmox", "100", "vm")
     with AlertReceiver() as receiver:
         (tmp_path / "spec.toml").write_text(SPEC)
         assert fleet.qd("contacts", "add", "phone", receiver.url).returncode == 0
@@ -94,7 +93,12 @@ def test_crash_notifies_once_and_a_requested_stop_does_not(fleet, node, tmp_path
     assert commands(node) == [f"pct shutdown {CONTAINER_ID}", "qm start 100"]
 
 
-def test_hanging_cluster_file_system_is_a_gap_and_the_guests_keep_their_state(fleet, node):
+def test_guests_are_listed_and_stopped_and_keep_their_state_while_their_files_hang(fleet, node):
+    shop = guests(fleet)["shop"]
+    assert (shop["engine"], shop["guest_id"], shop["guest_type"]) == ("proxmox", "100", "vm")
+    control(fleet, node, "stop", "pve1/scratch", lambda: node.shut_down(node.guests["101"]))
+    assert commands(node) == ["qm shutdown 101"]
+
     os.mkfifo(node.root / "pipe")  # opening it blocks, as with a stuck `pmxcfs`
     (node.root / "pipe").replace(node.root / "etc/pve/.vmlist")
     shop = guests(fleet)["shop"]

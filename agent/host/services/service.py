@@ -126,8 +126,6 @@ class Service(msgspec.Struct, frozen=True, kw_only=True):
     guest_type: str | None = None
     start_delay_ms: int = 0
     """Pause that the hypervisor makes at boot after starting this guest."""
-    busy: str = ""
-    """Lock or operation in progress on a guest, such as `backup`."""
     guest_unit: str = ""
     """systemd unit that may run this guest alone."""
     cgroup: str = ""
@@ -153,7 +151,6 @@ INTERNAL_FIELDS = (
     "health_check",
     "is_looping",
     "start_delay_ms",
-    "busy",
     "guest_unit",
     "cgroup",
 )

@@ -10,13 +10,14 @@ import msgspec
 GuestType = Literal["vm", "container"]
 GuestState = Literal["running", "paused", "stopped", "failed"]
 """`failed` is for an error state of the hypervisor, such as a pause after an I/O error. A crashed guest is `stopped`."""
-StopCause = Literal["requested", "crashed", "inside", "unclear"]
+StopCause = Literal["requested", "crashed", "unclear"]
 """
 - `requested`: stopped, hibernated or migrated through the hypervisor.
 - `crashed`: crashed, was killed, or failed to start.
-- `inside`: shut itself down, without a request to the hypervisor.
-- `unclear`: either `crashed` or `inside`.
+- `unclear`: either crashed, or shut itself down without a request to the hypervisor.
 """
+REQUEST_VALID_S = 300.0
+"""Time within which a guest must stop for an unconfirmed stop request to count as the cause."""
 
 
 class Stop(msgspec.Struct, frozen=True):
@@ -27,6 +28,8 @@ class Stop(msgspec.Struct, frozen=True):
     """Unix time of the stop, if known. A stop before the host's boot doesn't explain why the guest hasn't started."""
     reason: str = ""
     """Replaces the default text for `cause`, for example with `stopped by root@pam`."""
+    run_started_ms: int | None = None
+    """For an `unclear` stop: Unix time at which the hypervisor logged the start of the run."""
 
 
 class Guest(msgspec.Struct, frozen=True, kw_only=True):

@@ -27,7 +27,6 @@ LASTING_LOCK_HOURS = 6
 STOP_REASONS: Mapping[StopCause, str] = {
     "requested": "",
     "crashed": "crashed or was killed",
-    "inside": "shut down from inside, without a stop request",
     "unclear": "stopped without a request: a crash can't be told from a shutdown inside the guest",
 }
 
@@ -54,6 +53,8 @@ class ExpectedGuests:
         self._verdicts: Mapping[str, Verdict] = {}
         self._down_since_s: dict[str, float] = {}
         self._busy_since_s: dict[str, float] = {}
+        self._autostart_since_ms: dict[str, int] = {}
+        """Time since the boot at which each guest was first seen with autostart."""
         self._steady_ids: list[str] | None = None
         """Ids of the guests that start at boot, if all were running at the last update. Saves work on an idle host."""
         self.commands: dict[str, str] = {}
@@ -65,6 +66,10 @@ class ExpectedGuests:
             return False
         tracked = self._expectations.remembered(self._source).get(guest.id)
         return tracked is not None and tracked.is_expected and not tracked.missing
+
+    @property
+    def has_tracked_guests(self) -> bool:
+        return bool(self._expectations.remembered(self._source))
 
     def is_tracked(self, guest: Guest) -> bool:
         return guest.id in self._expectations.remembered(self._source)
@@ -90,6 +95,9 @@ class ExpectedGuests:
             return
         self._steady_ids = running_ids if are_all_running else None
 
+        self._autostart_since_ms = {
+            guest.id: self._autostart_since_ms.get(guest.id, now.boot.age_ms) for guest in autostarted
+        }
         for guest in autostarted:
             if self._has_unnoticed_crash(guest, now):
                 self._expectations.expect(self._source, guest.id, now.boot)
@@ -107,15 +115,19 @@ class ExpectedGuests:
         self._expectations.forget(self._source)
 
     def _has_unnoticed_crash(self, guest: Guest, now: Moment) -> bool:
-        """Returns True if a guest has started and crashed during this boot, without being seen running."""
+        """Returns True if a guest has started and ended unrequested during this boot, but was never seen running."""
         stop = guest.stop
-        if guest.state != "stopped" or stop is None or stop.cause != "crashed" or stop.at_ms is None:
+        if guest.state != "stopped" or stop is None or stop.cause == "requested" or stop.at_ms is None:
             return False
         tracked = self._expectations.remembered(self._source).get(guest.id)
         if tracked is not None and tracked.is_expected:
             return False
         released_us = tracked.stopped_us if tracked is not None and tracked.boot == now.boot.id else 0
-        return now.after_boot_us(stop.at_ms) > released_us
+        if stop.cause == "crashed":
+            return now.after_boot_us(stop.at_ms) > released_us
+        # A run from before the guest was monitored has probably ended with a deliberate shutdown inside the guest.
+        monitored_since_us = released_us or self._autostart_since_ms[guest.id] * 1000
+        return stop.run_started_ms is not None and now.after_boot_us(stop.run_started_ms) > monitored_since_us
 
     def _observe(self, guest: Guest, now: Moment, in_transition: bool) -> Observation:
         """Classifies a guest that starts at boot."""
@@ -167,7 +179,6 @@ class ExpectedGuests:
             guest_id=guest.id,
             guest_type=guest.type,
             start_delay_ms=guest.start_delay_ms,
-            busy=guest.busy,
             guest_unit=guest.unit,
             cgroup=guest.cgroup,
         )

@@ -64,6 +64,11 @@ class HypervisorWatch:
             advice = group_grant(self.kind.group) if self.kind.group else needs_root()
             message = f"{engine}: no permission to read its guests; {advice}"
             raise Refused("not_permitted", message) from error
+        except Refused as error:
+            # A refusal of the first read means "not installed", which would resolve the alerts of known guests.
+            if self.expected.has_tracked_guests:
+                raise Unreachable(error.sentence) from None
+            raise
         except PathHangs as error:
             raise Unreachable(f"{engine}: {error}") from error
         except OSError as error:

@@ -9,14 +9,14 @@ from pathlib import Path
 
 import msgspec
 
-from agent.host.services.guests.guest import Guest, Stop
+from agent.host.services.guests.guest import REQUEST_VALID_S, Guest, Stop
 from agent.host.services.guests.guest_files import (
     ParsedFiles,
     list_folder,
     process_started_s,
     running_lxc_folders,
 )
-from agent.host.services.guests.lxc_stop_requests import PAYLOAD_PREFIX, REQUEST_VALID_S, StopRequests
+from agent.host.services.guests.lxc_stop_requests import PAYLOAD_PREFIX, StopRequests
 from agent.host.services.process_table import Process, read_text, scan_processes
 from agent.process.event_log import wall_ms
 from agent.process.host_text import host_text
@@ -77,7 +77,9 @@ class Lxc:
             if self._requests.take(folder):
                 self._stops[folder] = Stop("requested", wall_ms(), "stopped through LXC")
         for folder in self._requests.take_failed_starts(running):
-            self._stops[folder] = Stop("crashed", wall_ms(), "failed to start, or ended right after its start")
+            self._stops[folder] = Stop(
+                "crashed", wall_ms(), "failed to start, or ended right after its start"
+            )
 
         self._enabled_units = set(list_folder(f"{self._root}/etc/systemd/system/multi-user.target.wants"))
         return [self._describe(folder, config) for folder, config in configs.items()]

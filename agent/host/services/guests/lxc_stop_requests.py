@@ -13,6 +13,7 @@ import re
 import time
 from collections.abc import Set
 
+from agent.host.services.guests.guest import REQUEST_VALID_S
 from agent.process.system.inotify import (
     CLOSED_UNWRITTEN,
     CREATED,
@@ -33,8 +34,6 @@ START_TIMEOUT_S = 5.0
 PAYLOAD_PREFIX = "lxc.payload."
 CGROUPS = "cgroups"
 """Name of the watch on the folders in which LXC creates its cgroups."""
-REQUEST_VALID_S = 300.0
-"""Time within which a container must stop for a request to count as the cause."""
 
 
 class StopRequests:
@@ -103,14 +102,14 @@ class StopRequests:
                 command = commands.pop() if commands[-1] == START else commands[-1]
                 self._record_command(command, name, now_s, was_running=name in running)
             if mask & CREATED and entry.startswith(PAYLOAD_PREFIX) and AUTOSTART in commands:
-                commands.remove(
-                    AUTOSTART
-                )  # it stays open as the monitor of the container that it has started
+                # `lxc-autostart` stays open as the monitor of the container that it has started.
+                commands.remove(AUTOSTART)
 
     def _record_command(self, command: str, folder: str, now_s: float, *, was_running: bool) -> None:
         logger.debug("%s was run for %s", command, folder)
         may_be_autostart = command == AUTOSTART and not was_running
         if command == START:
+            self._requests.pop(folder, None)
             self._starts[folder] = now_s
         elif folder not in self._ended and not may_be_autostart:
             self._starts.pop(folder, None)
@@ -137,7 +136,9 @@ class StopRequests:
     def take_failed_starts(self, running: Set[str]) -> set[str]:
         """Returns the containers that were started since an earlier call, but haven't been seen running."""
         pending = {folder: at_s for folder, at_s in self._starts.items() if folder not in running}
-        self._starts = {folder: at_s for folder, at_s in pending.items() if time.monotonic() - at_s < START_TIMEOUT_S}
+        self._starts = {
+            folder: at_s for folder, at_s in pending.items() if time.monotonic() - at_s < START_TIMEOUT_S
+        }
         return pending.keys() - self._starts.keys()
 
     def take(self, folder: str) -> bool:

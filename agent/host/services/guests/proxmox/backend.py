@@ -174,7 +174,9 @@ class Proxmox:
         if process is None:
             return None
         sample = poll.samples.get(guest_id)
-        is_other_program = not process.is_identified and sample is not None and sample.status == "stopped"
+        stopped_at_s = sample.at_s if sample is not None and sample.status == "stopped" else 0
+        # Samples have whole seconds. One from before the process started says nothing about that process.
+        is_other_program = not process.is_identified and stopped_at_s >= int(poll.boot_s + process.started_s)
         return None if is_other_program else _new_run(process, tracked, poll)
 
     def _are_samples_stale(self, poll: _Poll) -> bool:

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import msgspec
 
-from agent.host.services.guests.guest import Stop
+from agent.host.services.guests.guest import REQUEST_VALID_S, Stop
 from agent.host.services.guests.proxmox.task_log import BULK, Task, TaskLog
 
 STOP_LAG_S = 60
 """Time for which a guest may outlive its stop task. For a guest under HA, the task only queues a request."""
 TASK_MAX_S = 3600
 """Longest time for which an unfinished task delays an alert. Backups and migrations also hold a lock."""
+SHUTDOWN_TIMEOUTS = ("VM quit/powerdown failed", "container did not stop")
+"""Errors of a task that has asked its guest to shut down, and has given up waiting."""
 
 
 class Downtime(msgspec.Struct, frozen=True):
@@ -37,9 +39,9 @@ def find_stop(log: TaskLog, guest_id: str, down: Downtime, boot_s: float) -> Sto
     task = _deciding_task(log, guest_id, down)
     if task is None or (task.action == "start" and not task.error):
         task = _bulk_stop(log, down) or task
-    unclear = Stop("unclear", round(down.noticed_s * 1000))
+    noticed_ms = round(down.noticed_s * 1000)
     if task is None or task.end_s is None:
-        return unclear if down.last_seen_running_s else None
+        return Stop("unclear", noticed_ms) if down.last_seen_running_s else None
 
     at_ms = task.end_s * 1000
     if task.action == "stop":
@@ -48,19 +50,33 @@ def find_stop(log: TaskLog, guest_id: str, down: Downtime, boot_s: float) -> Sto
         return Stop("requested", at_ms, f"stopped for a {task.action} by {task.user}")
     if task.error:
         return Stop("crashed", at_ms, f"can't start: {task.error}")
-    return unclear if task.end_s >= boot_s else None
+    return Stop("unclear", noticed_ms, run_started_ms=at_ms) if task.end_s >= boot_s else None
 
 
 def _deciding_task(log: TaskLog, guest_id: str, down: Downtime) -> Task | None:
-    """Returns the guest's latest start or successful stop, unless the guest was seen running after that task."""
+    """Returns the guest's latest start or effective stop, unless the guest was seen running after that task."""
     oldest_end_s = int(max(down.first_seen_running_s, down.last_seen_running_s - STOP_LAG_S))
     for task in reversed(log.tasks_of(guest_id)):
         if task.end_s is None or task.action == "backup":
             continue
+        if _is_slow_shutdown(log, task, down):
+            return task
         had_no_effect = bool(task.error) and (task.action != "start" or "already running" in task.error)
         if not had_no_effect:
             return task if task.end_s >= oldest_end_s else None
     return None
+
+
+def _is_slow_shutdown(log: TaskLog, task: Task, down: Downtime) -> bool:
+    """Returns True if an operator's shutdown task timed out, and the guest went down soon afterwards."""
+    if task.action != "stop" or task.end_s is None or not task.error.startswith(SHUTDOWN_TIMEOUTS):
+        return False
+    # A backup whose shutdown has timed out leaves the guest down, although no operator requested that.
+    others = (*log.tasks_of(task.guest_id), *log.tasks_of(BULK))
+    if any(other.action == "backup" and other.contains(task) for other in others):
+        return False
+    concerns_last_run = down.first_seen_running_s <= task.end_s and task.start_s <= down.last_seen_running_s
+    return concerns_last_run and down.last_seen_running_s <= task.end_s + REQUEST_VALID_S
 
 
 def _bulk_stop(log: TaskLog, down: Downtime) -> Task | None:

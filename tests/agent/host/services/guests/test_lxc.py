@@ -4,8 +4,8 @@ import time
 
 import pytest
 
+from agent.host.services.guests.guest import REQUEST_VALID_S
 from agent.host.services.guests.lxc import Lxc
-from agent.host.services.guests.lxc_stop_requests import REQUEST_VALID_S
 
 
 @pytest.mark.parametrize(
@@ -82,3 +82,14 @@ def test_stop_request_counts_only_during_the_latest_run(host, steps, cause):
         actions[step]()
     time.sleep(10)
     assert [guest.stop.cause for guest in lxc.read()] == [cause]
+
+
+def test_restart_excuses_no_later_crash_of_a_container_with_a_custom_cgroup(host):
+    host.create_containers("web")
+    lxc = Lxc(host.root)
+    lxc.read()
+    host.run_lxc_command("lxc-stop", "web")
+    host.run_lxc_command("lxc-start", "web")
+    lxc.read()
+    host.set_running_containers()
+    assert [guest.stop.cause for guest in lxc.read()] == ["unclear"]

@@ -289,3 +289,50 @@ def test_next_poll_is_skipped_only_while_nothing_needs_a_decision(host, clock):
     host.node.kill(guest)
     host.poll()
     assert host.watch.is_due
+
+
+@pytest.mark.parametrize(
+    ("status", "delay_s", "is_backup", "alerts"),
+    [
+        ("VM quit/powerdown failed - got timeout", 200, False, False),
+        ("container did not stop", 200, False, False),
+        ("VM quit/powerdown failed - got timeout", 400, False, True),
+        ("VM quit/powerdown failed - got timeout", 200, True, True),
+        ("can't lock file 'lock-100.conf' - got timeout", 200, False, True),
+    ],
+)
+def test_slow_shutdown_is_a_request_although_its_task_timed_out(host, status, delay_s, is_backup, alerts):
+    guest = host.add()
+    outer = host.node.begin_task("vzdump" if is_backup else "vncshell")
+    shutdown = host.node.begin_task("qmshutdown", "100")
+    host.run(60)
+    host.node.end_task(shutdown, status)
+    host.node.end_task(outer)
+    host.run(delay_s)
+    host.node.kill(guest)
+    host.run()
+    host.restart_agent()
+    host.run()
+    assert bool(host.alerts) == alerts
+
+
+@pytest.mark.parametrize("onboot", [0, 1])
+def test_run_between_two_polls_alerts_only_if_the_guest_already_had_autostart(host, onboot):
+    guest = host.node.create(100, "web", onboot=onboot)
+    host.run()
+    host.node.start(guest)
+    host.node.kill(guest)
+    host.run()
+    host.node.configure(guest, onboot=1)
+    host.run()
+    assert len(host.alerts) == onboot
+
+
+@pytest.mark.parametrize("had_guest", [False, True])
+def test_unmounted_folder_is_a_leftover_only_if_no_guest_was_known(host, had_guest):
+    if had_guest:
+        host.add()
+    (host.node.root / "etc/pve/.vmlist").unlink()
+    host.restart_agent()
+    host.run()
+    assert [gap.is_absent for gap in host.watch.unread()] == [not had_guest]

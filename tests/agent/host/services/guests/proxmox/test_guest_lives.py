@@ -28,7 +28,7 @@ class Lives:
         if guest.node != NODE:
             actions = [self.migrate_back]
         elif guest.status == "stopped":
-            actions = [self.start, self.start, self.back_up_stopped]
+            actions = [self.start, self.start, self.start_and_crash, self.back_up_stopped]
         else:
             actions = [
                 self.crash,
@@ -64,6 +64,14 @@ class Lives:
         self.node.launch(guest)
         self.node.end_task(task)
         self.down.discard(guest.id)
+
+    def start_and_crash(self, guest):
+        """Runs a guest so briefly that no poll sees it."""
+        self.node.start(guest)
+        if guest.id in self.down:
+            self.node.kill(guest)
+        else:
+            self.crash(guest)
 
     def stop(self, guest):
         task = self.node.begin_task(guest.prefix + self.random.choice(["stop", "shutdown"]), guest.id)

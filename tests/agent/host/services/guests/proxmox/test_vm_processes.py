@@ -5,7 +5,7 @@ import time
 
 import pytest
 
-from agent.host.services.guests.proxmox import vm_processes
+from agent.host.services.guests.proxmox import Proxmox, vm_processes
 from agent.host.services.process_table import read_text
 from tests.agent.host.services.guests.proxmox.fake_node import FakeNode, Kernel
 from tests.waiting import wait_until
@@ -55,3 +55,10 @@ def test_unreadable_pid_file_is_replaced_by_the_control_group_or_is_an_error(nod
         find(node, "100")
     node.write("sys/fs/cgroup/qemu.slice/100.scope/cgroup.procs", f"{os.getpid()}\n{process.pid}\n")
     assert (find(node, "100"), find(node, "101")) == (process, None)
+
+
+@pytest.mark.parametrize(("sample_age_s", "state"), [(0, "stopped"), (86_400, "running")])
+def test_only_a_newer_sample_overrules_a_process_that_names_no_vm(node, sample_age_s, state):
+    node.write("run/qemu-server/100.pid", f"{os.getpid()}\n")
+    node.write("etc/pve/.rrd", f"pve2.3-vm/100:0:web:stopped:0:{time.time() - sample_age_s}:2:U:1:U:1:0\n")
+    assert [guest.state for guest in Proxmox(node.root).read()] == [state]
