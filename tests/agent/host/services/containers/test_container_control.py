@@ -63,7 +63,7 @@ class Host:
         """Restarts the daemon `vpn`, which adopts `box`."""
         engine = Mock(op_lock=asyncio.Lock())
         engine.daemons.names.return_value = ["vpn"]
-        engine.adoption.of.return_value = Mock(name_on_host=BOX, waits_for_timer=False)
+        engine.adoption.of.return_value = Mock(name_on_host=(BOX.kind, BOX.name), waits_for_timer=False)
         daemons = Mock(
             apply=AsyncMock(return_value=ApplyResult("accepted", "restarting", "vpn is restarting"))
         )
