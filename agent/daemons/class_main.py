@@ -68,10 +68,8 @@ def load_class(entry_point: str) -> tuple[Callable[[], Any], CodeFiles]:
     if target is None:
         raise EntryPointMissing(f"not found in {ENTRY_POINT_GROUP}; install its package")
     module = target.partition(":")[0].strip()
-    if module in (
-        "agent",
-        "discovery",
-    ):  # This program has already imported Quarterdeck's packages of these names.
+    # This program has already imported Quarterdeck's packages of these names.
+    if module in ("agent", "discovery"):
         raise EntryPointMissing(
             f"its module {module} has the name of a package of Quarterdeck; rename the module"
         )

@@ -9,6 +9,7 @@ import msgspec
 
 from agent.chain.journal.journal import Journal
 from agent.core.lists.listing import UnreadSource
+from agent.core.restrictions import READ_ONLY
 
 logger = logging.getLogger(__name__)
 
@@ -26,10 +27,11 @@ class _ReadSources(msgspec.Struct, frozen=True):
 
 
 class AccessHistory:
-    """Remembers across restarts which data sources the agent has read.
+    """Remembers across restarts which data sources a read-only agent has read.
 
     The history starts again when the agent's user or restriction changes. So converting a host to read-only raises no
-    alert, but revoking a grant does.
+    alert, but revoking a grant does. Other agents remember nothing: they have no grants, and a user's stopped rootless
+    engine has the same name as root's engine, which denies access.
     """
 
     def __init__(self, journal: Journal, uid: int, restriction: str) -> None:
@@ -44,7 +46,7 @@ class AccessHistory:
 
     def record(self, names: Iterable[str]) -> None:
         """Adds the sources that this agent process has read successfully."""
-        current = set(names)
+        current = set(names) if self._read.restriction == READ_ONLY else set[str]()
         if self._is_stored and current.issubset(self._read.names):
             return
         former = [name for name in self._read.names if name not in current][-FORMER_SOURCES_MAX:]

@@ -42,7 +42,7 @@ def probe_access(known_sources: Collection[str], *, has_ping_checks: bool) -> Ac
     # Each source maps to the reason why it is hidden, or to "" if it is readable.
     problems = dict(_configured_engine())
     if os.geteuid() != 0:
-        problems = dict(_running_engines()) | problems | dict(_user_managers())
+        problems |= dict(_user_managers())
         problems["journal"] = "" if is_journal_readable(own=False) else journal_permission_message()
         problems["processes"] = _process_problem()
         # In a system container, the kernel and its log belong to another host.
@@ -68,8 +68,9 @@ def _configured_engine() -> Iterator[tuple[str, str]]:
             yield engine_name(docker_host), note
 
 
-def _running_engines() -> Iterator[tuple[str, str]]:
-    """Yields (source, problem) for the container engines of other users, whose sockets may be in private folders."""
+def other_users_engines() -> dict[str, str]:
+    """Returns a problem for each running container engine of another user, by source. Reads the name of every process."""
+    problems = {}
     rootless_uids = set[int]()
     for pid in filter(str.isdecimal, os.listdir(PROC)):  # noqa: PTH208
         engine = ENGINE_PROGRAMS.get(read_sysfs(PROC / pid / "comm"))
@@ -81,11 +82,14 @@ def _running_engines() -> Iterator[tuple[str, str]]:
             continue
         uid = int(owner[1])
         if uid == 0:
-            yield engine, f"{engine} is running, but the agent doesn't read its socket; see {GRANTS_PAGE}"
+            problems[engine] = (
+                f"{engine} is running, but the agent doesn't read its socket; see {GRANTS_PAGE}"
+            )
         elif uid != os.geteuid():
             rootless_uids.add(uid)
     if rootless_uids:
-        yield "containers", other_users_note(rootless_uids)
+        problems["containers"] = other_users_note(rootless_uids)
+    return problems
 
 
 def _user_managers() -> Iterator[tuple[str, str]]:

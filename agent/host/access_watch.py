@@ -16,6 +16,8 @@ from agent.process.system.path_calls import call_on_path
 
 MAX_AGE_S = 30.0
 """Age up to which the polls of alert rules reuse the last result."""
+ENGINES_MAX_AGE_S = 600.0
+"""The same for the search for container engines, whose cost grows with the number of processes."""
 SYSTEMD_MARK = "/run/systemd/system"
 """A folder that exists if systemd has booted the host; see sd_booted(3)."""
 NO_SYSTEM_BUS = (
@@ -34,17 +36,29 @@ class AccessWatch:
     def __init__(self, *, is_read_only: bool) -> None:
         self._is_limited = is_read_only or os.geteuid() != 0
         self._gaps = Reading[list[UnreadSource]]("permissions", [])
+        self._engines = Reading[dict[str, str]]("engines of other users", {})
         self.readable: list[str] = []
         """Names of the probed sources that the agent can read."""
 
-    @property
-    def is_due(self) -> bool:
-        return time.monotonic() - self._gaps.tried_at >= MAX_AGE_S
-
-    async def refresh(self, known_sources: Collection[str], *, has_ping_checks: bool) -> None:
-        """Repeats the probes. `known_sources` are skipped, because their own readers report on them."""
+    async def refresh(self, known_sources: Collection[str], *, has_ping_checks: bool, force: bool) -> None:
+        """Repeats the probes that are due, or with `force` all. Skips `known_sources`, which have their own readers."""
         if machine().is_isolated:
             return
+        now = time.monotonic()
+        if force or now - self._gaps.tried_at >= MAX_AGE_S:
+            await self._probe(known_sources, has_ping_checks=has_ping_checks)
+        if os.geteuid() != 0 and (force or now - self._engines.tried_at >= ENGINES_MAX_AGE_S):
+            from agent.host.access_probes import (  # late: a root agent doesn't need it
+                PROC,
+                other_users_engines,
+            )
+
+            with self._engines.attempt():
+                self._engines.succeed(await call_on_path(PROC, other_users_engines))
+        for source in known_sources:
+            self._engines.value.pop(source, None)
+
+    async def _probe(self, known_sources: Collection[str], *, has_ping_checks: bool) -> None:
         with self._gaps.attempt():
             gaps = []
             if await self._expects_system_bus() and await find_bus(own=False) is None:
@@ -65,7 +79,9 @@ class AccessWatch:
         return await call_on_path(SYSTEMD_MARK, _has_systemd)
 
     def unread(self) -> list[UnreadSource]:
-        gaps = [*self._gaps.unread(), *self._gaps.value]
+        # These are never lost, because an engine's own reader reports a revoked grant.
+        gaps = [UnreadSource(name, problem, is_absent=True) for name, problem in self._engines.value.items()]
+        gaps += [*self._gaps.unread(), *self._gaps.value]
         if os.geteuid() != 0:
             gaps.append(UnreadSource("root", NOT_ROOT_REASON, is_absent=True))
         return gaps

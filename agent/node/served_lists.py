@@ -156,11 +156,10 @@ def _sources(handlers: NodeHandlers, history: AccessHistory) -> Sources:
         services = workload.host_services
         if not query.brief:
             await services.states()
-        if not query.brief or access.is_due:
-            known = {*services.sources(), *(gap.source for gap in services.unread(None))}
-            # Notes of several origins share this subject, so its presence proves nothing.
-            known.discard("containers")
-            await access.refresh(known, has_ping_checks=workload.checks.has_ping_checks)
+        known = {*services.sources(), *(gap.source for gap in services.unread(None))}
+        # Notes of several origins share this subject, so its presence proves nothing.
+        known.discard("containers")
+        await access.refresh(known, has_ping_checks=workload.checks.has_ping_checks, force=not query.brief)
         record_access()
 
     def source_names() -> list[str]:

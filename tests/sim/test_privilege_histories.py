@@ -8,7 +8,7 @@ from agent.rpc.unwatched import source_rows
 from tests.agent.host.disks.test_disk_watch import Facts
 
 SOURCES = ("docker", "libvirt", "/srv/data")
-MODES = ((0, ""), (0, "read_only"), (998, "read_only"))
+MODES = ((0, ""), (1000, ""), (0, "read_only"), (998, "read_only"))
 
 
 def test_denied_source_is_lost_only_if_read_since_the_last_conversion(rng):
@@ -23,6 +23,8 @@ def test_denied_source_is_lost_only_if_read_since_the_last_conversion(rng):
         else:
             granted ^= {rng.choice(SOURCES)}
         if step != "toggle":
+            if "read_only" not in mode:
+                read_in_mode = set()
             history = AccessHistory(facts, *mode)
             readings = [Reading(name, None) for name in SOURCES]
 
@@ -41,7 +43,7 @@ def test_denied_source_is_lost_only_if_read_since_the_last_conversion(rng):
 
 def test_temporary_mounts_do_not_pile_up():
     facts = Facts()
-    history = AccessHistory(facts, 0, "")
+    history = AccessHistory(facts, 998, "read_only")
     for number in range(2 * FORMER_SOURCES_MAX):
         history.record(["docker", f"/mnt/{number}"])
     assert len(facts[FACT].names) == FORMER_SOURCES_MAX + 2

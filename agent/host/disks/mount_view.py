@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from agent.host.disks.file_systems import FileSystem, file_systems, is_mounted_read_only
-from agent.process.system.mounts import PRIVATE_TMP, Mount, host_mounts, parse_mounts
+from agent.process.system.mounts import PRIVATE_TMP, Mount, host_mounts, parse_mounts, visible_mounts
 
 
 class MountView(NamedTuple):
@@ -38,8 +38,8 @@ def compare_tables(
     own_table = parse_mounts(own_text)
     own_mounts = host_mounts(own_table)
     visible = file_systems(own_table, ignored, zfs_pools)
-    mount_points = frozenset(mount.path for mount in own_mounts)
     if init_text == own_text:
+        mount_points = frozenset(mount.path for mount in visible_mounts(own_table))
         return MountView(visible, (), mount_points, _mounts_of_read_only(own_mounts, own_table))
 
     # Without the table of process 1, the agent's own table still has the mounts that `PrivateTmp=` covers.
@@ -53,7 +53,9 @@ def compare_tables(
     # `ProtectHome=tmpfs` covers a disk with an empty file system, which must not pass for that disk.
     hidden_paths = {file_system.path for file_system in hidden}
     visible = [each for each in visible if not (each.path in hidden_paths and each.mounts[0].is_read_only)]
-    mount_points |= {mount.path for mount in host_mounts(init_table)}
+    # Process 1 has no sandbox, so all of its mounts are the host's.
+    on_host = visible_mounts(init_table) if init_text else host_mounts(init_table)
+    mount_points = frozenset(mount.path for mount in (*own_mounts, *on_host))
     init_mounts = _mounts_of_read_only(own_mounts, init_table) if init_text else None
     return MountView(visible, hidden, mount_points, init_mounts)
 

@@ -316,6 +316,8 @@ def _parse_stat(output: str) -> list[Space]:
 
 def _denied_result(private_folder: Path | None) -> Unknown:
     """Returns the result for a mount below a folder that the agent may not enter. The folder may be unknown."""
+    if private_folder is None and os.geteuid() == 0:
+        return Unknown("")  # Only a server denies root, as for one user's FUSE or Kerberos mount.
     if private_folder is None:
         grant = f"{acl_grant('x', 'FOLDER')} for each private folder above it"
     else:

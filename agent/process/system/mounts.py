@@ -116,7 +116,10 @@ def _is_sandbox_mount(mount: Mount, parent: Mount | None) -> bool:
     if parent is None or parent.number != mount.number or parent.path == mount.path:
         return False
     covered_folder = parent.root.rstrip("/") + mount.path.removeprefix(parent.path.rstrip("/"))
-    return mount.root == covered_folder or mount.root.startswith(covered_folder + PRIVATE_TMP)
+    if mount.root == covered_folder:
+        # With both mounts writable, this is an administrator's way to set options such as `nosuid`.
+        return mount.is_read_only or parent.is_read_only
+    return mount.root.startswith(covered_folder + PRIVATE_TMP)
 
 
 def on_local_disks(paths: list[Path]) -> list[Path]:

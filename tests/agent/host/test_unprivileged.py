@@ -14,11 +14,14 @@ import pytest
 
 from agent.core.lists.listing import Query
 from agent.host import access_probes, access_watch
+from agent.host.access_history import AccessHistory
 from agent.host.changes.host_watch import FULL_SCAN
 from agent.host.disks import disk_watch, missing_watch
+from agent.host.disks.absences import KnownMount
 from agent.host.services.containers import engine_sockets
 from agent.host.services.systemd import journalctl, systemd_dbus, user_units
 from agent.process.privileges import acl_grant, agent_user, group_grant
+from agent.process.process_id import boot_id
 from tests.agent.host.changes.test_host_watch import Host
 from tests.agent.host.disks.test_disk_watch import Facts
 from tests.agent.host.hardware.fake_host import FakeHost
@@ -164,7 +167,7 @@ def test_missing_system_bus_is_a_gap_only_with_systemd(folder, monkeypatch, has_
     monkeypatch.setattr(access_watch, "SYSTEMD_MARK", str(folder / "none"))
     monkeypatch.setattr(access_watch, "name_of", lambda pid: "systemd" if has_systemd else "init")
     watch = access_watch.AccessWatch(is_read_only=False)
-    asyncio.run(watch.refresh((), has_ping_checks=False))
+    asyncio.run(watch.refresh((), has_ping_checks=False, force=True))
     assert [gap.source for gap in watch.unread()] == (["systemd"] if has_systemd else [])
 
 
@@ -176,9 +179,13 @@ def test_probes_report_only_hidden_sources_that_the_host_has(folder, monkeypatch
     monkeypatch.setattr(journalctl, "JOURNAL_FOLDERS", (folder / "journal",))
     monkeypatch.setattr(user_units, "LINGER", folder / "linger")
 
-    def denied(*known):
+    monkeypatch.setattr(access_watch, "MAX_AGE_S", 0)
+    watch = access_watch.AccessWatch(is_read_only=True)
+
+    def denied(*known, force=True):
         with unprivileged():
-            return {gap.source for gap in access_probes.probe_access(known, has_ping_checks=False).denied}
+            asyncio.run(watch.refresh(known, has_ping_checks=False, force=force))
+        return {gap.source for gap in watch.unread()} - {"systemd"}
 
     host = FakeHost(folder)
     host.write({"proc/1/stat": "1 (init)", "kmsg": "", "journal/id/system.journal": ""})
@@ -189,11 +196,47 @@ def test_probes_report_only_hidden_sources_that_the_host_has(folder, monkeypatch
     host.write({"proc/9/comm": "dockerd", "proc/9/status": "Uid:\t1000\nNSpid:\t9\n"})
     for name in ("proc/1", "kmsg", "journal/id"):
         (folder / name).chmod(0o700)
+    assert "podman" not in denied(force=False), "an idle poll reads all processes"
     assert denied() == {"podman", "containers", "systemd of root", "processes", "kernel log", "journal"}
-    assert "podman" not in denied("podman")
+    assert "podman" not in denied("podman", force=False)
 
 
 def test_grants_for_the_container_never_name_its_shared_user(monkeypatch):
     monkeypatch.setenv("QD_CONTAINER", "1")
     assert acl_grant("x", "/my files") == f"`setfacl -m g:{os.getegid()}:x '/my files'`"
     assert group_grant("root").startswith("add 0 to `group_add`")
+
+
+@pytest.mark.parametrize(("flags", "sees_init"), [("rw", True), ("ro", True), ("rw", False)])
+def test_folder_that_fstab_binds_onto_itself_is_not_missing_after_an_upgrade(
+    folder, monkeypatch, flags, sees_init
+):
+    monkeypatch.setattr(missing_watch, "uptime_ms", lambda: 10**7)
+    table = f"{ROOT_MOUNT}2 1 8:1 /opt /opt {flags},nosuid - ext4 /dev/root rw\n"
+    host = FakeHost(folder)
+    host.write({"proc/self/mountinfo": table, "proc/1/mountinfo": table if sees_init else ""})
+    host.write({"etc/fstab": f"/opt /opt none bind,{flags},nosuid\n"})
+    facts = Facts()
+    facts.set(missing_watch.FACT, {"/opt": KnownMount("/opt", "/dev/root", "ext4", boot_id())})
+    assert poll_disks(folder, facts) == ({}, {})
+
+
+def test_share_that_denies_root_is_no_gap(folder, monkeypatch):
+    table = f"{ROOT_MOUNT}2 1 0:9 / /home/ann/share rw - nfs4 nas:/ann rw\n"
+    stat = "#!/bin/sh\necho 'stat: /home/ann/share: Permission denied' >&2\n"
+    FakeHost(folder).write({"proc/self/mountinfo": table, "stat": stat})
+    (folder / "stat").chmod(0o755)
+    monkeypatch.setenv("PATH", str(folder))
+    assert poll_disks(folder, Facts()) == ({}, {})
+
+
+def test_private_podman_of_root_is_not_taken_for_the_rootless_podman(folder, monkeypatch):
+    monkeypatch.delenv("DOCKER_HOST")
+    monkeypatch.setattr(engine_sockets, "DOCKER", ())
+    monkeypatch.setattr(engine_sockets, "PODMAN", folder / "private/podman.sock")
+    monkeypatch.setattr(engine_sockets, "runtime_folder", lambda: folder)
+    history = AccessHistory(Facts(), NOBODY, "")
+    history.record(["podman"])
+    with unprivileged():
+        (gap,) = history.classify(map(engine_sockets.gap_of_note, engine_sockets.find_engines().notes))
+    assert (gap.source, gap.is_absent) == ("containers", True)

@@ -88,7 +88,9 @@ def _default_sockets(uid: int) -> EngineSockets:
             if real not in sockets:
                 sockets.append(real)
         except PermissionError:
-            notes.append(f"{engine_name(path)}: {access_denied_message(path)}")
+            # The engine's name would pass for that of the user's own engine; see `gap_of_note`.
+            prefix = "" if may_be_rootless else f"{engine_name(path)}: "
+            notes.append(prefix + access_denied_message(path))
         except OSError:
             continue
     return EngineSockets(sockets, notes)
