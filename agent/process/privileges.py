@@ -9,9 +9,8 @@ import pwd
 import shlex
 
 from agent.process.host_text import host_text
+from agent.process.system.folder_owner import AGENT_USER, is_agent_user
 
-SERVICE_USER = "quarterdeck"
-"""The system user that runs the agent after `qd deploy --read-only`."""
 CONTAINER_VARIABLE = "QD_CONTAINER"
 """Environment variable that the entry point of the container image sets."""
 GRANTS_PAGE = "docs/guides/read-only.md"
@@ -24,7 +23,10 @@ def is_container_agent() -> bool:
 
 def is_confined() -> bool:
     """Returns True in the sandboxed unit and in the container. There, not even a setuid program gains privileges."""
-    return os.geteuid() != 0 and (is_container_agent() or agent_user() == SERVICE_USER)
+    if os.geteuid() == 0:
+        return False
+    # The cached name comes first, because the lookup of a missing user may wait for a directory server.
+    return is_container_agent() or (agent_user() == AGENT_USER and is_agent_user(os.geteuid()))
 
 
 def agent_user() -> str:

@@ -10,6 +10,7 @@ from typing import Any
 import click
 
 from agent.process.log_setup import discard_logs_by_default
+from agent.process.system.folder_owner import AGENT_USER, is_agent_user
 from discovery.errors import QuarterdeckError, Refused
 from tui.exit_codes import FAILED, USAGE, error_line, status_of, text_of
 from tui.prompts import ask_yes
@@ -117,6 +118,8 @@ def _offer_restart(cause: QuarterdeckError) -> bool:
 
 def _print_error(text: str, status: int, command: str | None, code: str | None = None) -> int:
     """Prints an error on one line and returns the status."""
+    if "permission denied" in text.lower() and is_agent_user(os.geteuid()):
+        text += f"; on a read-only host, qd runs as the user {AGENT_USER}, so use a path such as /tmp"
     try:
         _flush()
     except OSError:

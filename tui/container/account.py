@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from agent.process.container_paths import MOUNTS
-from agent.process.privileges import SERVICE_USER
+from agent.process.system.folder_owner import AGENT_USER, NO_LOGIN_SHELLS
 from tui.container.setup_checks import below
 
 PRIVATE_ID = 60742
@@ -17,7 +17,7 @@ PRIVATE_ID = 60742
 
 Other programs may run as `nobody`, too. Without this group, they can neither enter the volume nor inspect the agent.
 """
-USERS = (SERVICE_USER, "nobody")
+USERS = (AGENT_USER, "nobody")
 JOURNAL_GROUP = "systemd-journal"
 DOCKER_SOCKET = "/run/docker.sock"
 
@@ -38,6 +38,8 @@ def _read_ids(file: Path) -> dict[str, int]:
     ids: dict[str, int] = {}
     for line in text.splitlines():
         match line.split(":"):
+            case [name, _, _, _, _, _, shell] if name == AGENT_USER and not shell.endswith(NO_LOGIN_SHELLS):
+                continue  # a person's account, whose files the agent must not get
             case [name, _, number, *_] if number.isdecimal() and int(number) != 0:
                 ids.setdefault(name, int(number))
     return ids

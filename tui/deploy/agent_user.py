@@ -24,7 +24,7 @@ HIGHEST_UID = 899
 def make_user(code: Path, home: Path) -> Account:
     """Returns the agent's user, which is created if necessary. Raises InstallError if a person has that user name."""
     make_group(code)
-    if agent_account() is None:
+    if not _user_exists():
         (code / MADE_USER).touch()
         options = ["--system", "--key", f"SYS_UID_MAX={HIGHEST_UID}", "--gid", GROUP, "--home-dir", str(home)]
         result = run_command(["useradd", *options, "--shell", "/usr/sbin/nologin", AGENT_USER])
@@ -33,13 +33,21 @@ def make_user(code: Path, home: Path) -> Account:
             raise InstallError(
                 f"user {AGENT_USER}: {last_message(result.stderr)}; create it there as a system user without a login"
             )
-    user = pwd.getpwnam(AGENT_USER)
-    if not user.pw_shell.endswith(("/nologin", "/false")):
+    account = agent_account()
+    if account is None:
         raise InstallError(
-            f"user {AGENT_USER}: has the login shell {user.pw_shell}, and a read-only agent needs that name for an "
+            f"user {AGENT_USER}: has a login shell, and a read-only agent needs that name for an "
             "account of its own; rename the user"
         )
-    return Account(user.pw_uid, user.pw_gid)
+    return account
+
+
+def _user_exists() -> bool:
+    try:
+        pwd.getpwnam(AGENT_USER)
+    except KeyError:
+        return False
+    return True
 
 
 def remove_user(code: Path) -> None:

@@ -19,6 +19,7 @@ from msgspec.structs import replace
 
 from agent.core.settings.option_parsers import host_port
 from agent.process.home import Home, write_private
+from agent.process.system.small_files import make_folder
 from discovery.error_log import log_and_ignore
 from discovery.errors import LocalError
 from discovery.member import Addr
@@ -181,7 +182,7 @@ class KnownHosts:
         hosts = self.all()
         if change(hosts) == hosts:
             return
-        self.path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
+        make_folder(self.path.parent)
         folder = os.open(self.path.parent, os.O_RDONLY)
         try:
             with log_and_ignore(logger, "locking the known hosts", OSError):  # NFS can't lock folders

@@ -256,7 +256,8 @@ def write_editable_file(path: Path, data: bytes) -> None:
     make_folder(path.parent)
     target, _ = resolve_guarded(path)
     new_file = target.with_name(f"{target.name}.new")
-    write_private(new_file, data)
+    # A new file stays its creator's, because an agent rejects an `authorized_operators` of another user.
+    write_file(new_file, data, durable=True)
     move_into_place(new_file, target)
     sync_folder(target.parent)
 

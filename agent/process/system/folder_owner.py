@@ -18,6 +18,7 @@ from typing import NamedTuple
 
 AGENT_USER = "quarterdeck"
 """The system user that runs the agent of a read-only host."""
+NO_LOGIN_SHELLS = ("/nologin", "/false")
 SYSTEM_HOME = Path("/var/lib/quarterdeck")
 READ_ONLY_MARK = Path("/opt/quarterdeck/read-only.conf")
 """A copy of the drop-in, which exists while SYSTEM_HOME has the files of a read-only agent.
@@ -38,6 +39,9 @@ def agent_account() -> Account | None:
     try:
         user = pwd.getpwnam(AGENT_USER)
     except KeyError:
+        return None
+    # A login account of this name may run a user service. On a read-only host, the admin has changed the shell.
+    if not user.pw_shell.endswith(NO_LOGIN_SHELLS) and not os.path.lexists(READ_ONLY_MARK):
         return None
     return Account(user.pw_uid, user.pw_gid)
 

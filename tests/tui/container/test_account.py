@@ -21,7 +21,8 @@ def host(tmp_path: Path) -> Path:
 @pytest.mark.parametrize(
     ("passwd", "uid"),
     [
-        (b"nobody:x:65534:65534::/:\nquarterdeck:x:998:998::/:\n", 998),
+        (b"nobody:x:65534:65534::/:\nquarterdeck:x:998:998::/:/usr/sbin/nologin\n", 998),
+        (b"nobody:x:99:99::/:\nquarterdeck:x:1000:1000::/:/bin/bash\n", 99),
         (b"\xef\xbb\xbfnobody:x:99:99:\xff:/:\r\n# comment\r\n+::::::\r\n\r\nnobody:x:7:7", 99),
         (b"quarterdeck:x:0:0::/:\nnobody:x:00:0::/:\n", PRIVATE_ID),
         (b"", PRIVATE_ID),

@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 import os
+import pwd
 import shutil
 import subprocess
 import sys
 from pathlib import Path
 
+import click
 import pytest
 
+from agent.mesh.admission.bootstrap import create_mesh
 from agent.node.command import start
-from agent.process.home import write_private
+from agent.process.home import Home, write_private
 from agent.process.system import folder_owner
 from agent.process.system.folder_owner import acting_as, agent_owner_of
 from tests.needs import need
+from tui.cli.run_command import run_command
 
 
 @pytest.fixture
@@ -61,3 +65,30 @@ def test_process_that_became_the_owner_starts_no_program(folder: Path) -> None:
     done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True)
     assert done.stdout == "False\n"
     assert "starts no programs" in done.stderr
+
+
+def test_operators_file_of_roots_new_mesh_stays_roots(folder: Path) -> None:
+    home = Home.open(folder)
+    write_private(home.config / "known_agents", b"")
+    create_mesh(home, "lab")
+    assert home.operators_file.owner() == "root"
+
+
+def test_login_account_of_the_same_name_is_not_the_agents_user(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    person = pwd.struct_passwd((*pwd.getpwnam("nobody")[:-1], "/bin/bash"))
+    monkeypatch.setattr(pwd, "getpwnam", lambda name: person)
+    monkeypatch.setattr(folder_owner, "READ_ONLY_MARK", folder / "mark")
+    assert agent_owner_of(folder) is None
+
+    (folder / "mark").touch()
+    assert agent_owner_of(folder) is not None
+
+
+def test_denied_access_names_the_agents_user(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    spec = folder.with_name("spec.toml")
+    spec.touch(0o600)
+    with acting_as(agent_owner_of(folder)):
+        run_command(click.Command("apply", callback=spec.read_text), [], "qd", "apply")
+    assert "qd runs as the user" in capsys.readouterr().err
