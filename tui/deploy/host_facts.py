@@ -141,8 +141,8 @@ class Installed(TypedDict):
     read_only: bool
     drop_in: str
     """The text of the drop-in that makes the agent read-only."""
-    unfinished: str
-    """The job or unconfirmed change that keeps the host from becoming read-only; empty if there is none."""
+    conversion_obstacle: str
+    """The reason why the host can't become read-only now, such as a running job; empty if there is none."""
     drained: bool
     """True if `qd deploy` has drained the node for a conversion, and hasn't ended the drain."""
 

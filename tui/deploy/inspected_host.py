@@ -244,6 +244,6 @@ def _installed_from_facts(host: ConnectedHost) -> Installed:
         "key_generation": None,
         "read_only": not host.place.user and host.facts.get("read_only", False),
         "drop_in": "",
-        "unfinished": "",
+        "conversion_obstacle": "",
         "drained": False,
     }

@@ -46,6 +46,17 @@ from tui.deploy.host_order import InstallError, Order
 
 UP = ("alive", "degraded", "draining")
 """Node states that count as running. Includes `draining`, because a node stays drained across a restart."""
+UNLINKED_PATHS = (
+    "config",
+    "config/backbone.key",
+    "config/meshes",
+    "config/meshes/**/*",
+    "state",
+    "state/*",
+    "state/*/*",
+    "state/*/*/*",
+)
+"""Patterns for the keys and data that must not be links in a conversion, which follows no link and deletes it on failure."""
 
 
 class RunFile(TypedDict, total=False):
@@ -91,15 +102,36 @@ class Installation:
         """Returns True if the agent was deployed as read-only, even if somebody has deleted the drop-in since."""
         return bool(self.service.drop_in()) or self.read_only_mark.exists()
 
-    def unfinished_work(self) -> str:
-        """Describes work of a root agent that a read-only agent couldn't finish; else returns an empty string."""
-        if self.is_read_only():
+    def conversion_obstacle(self) -> str:
+        """Returns why a root agent can't become read-only now; else an empty string."""
+        if self.is_read_only() or self.owner() is not None:
             return ""
+        return self._unfinished_work() or self._root_process() or self._linked_path()
+
+    def _root_process(self) -> str:
+        """Describes a process that would outlive the agent, and write as root in the folders of the agent's user."""
+        monitors = [*self.find("state/*/*/*/monitor"), *self.find("state/*/*/commands/*/monitor")]
+        if any(map(_is_locked, monitors)):
+            return "a command is running there, as for `qd run`; wait for it, or end it"
+        for lock in self.find("state/*/*/lock"):
+            node = lock.parent.name
+            if node != (self.record() or {}).get("name") and _is_locked(lock):
+                return f"node {node} also runs from {self.home}; stop that agent or console first"
+        return ""
+
+    def _linked_path(self) -> str:
+        for path in itertools.chain.from_iterable(map(self.find, UNLINKED_PATHS)):
+            with contextlib.suppress(FileNotFoundError):  # a temporary file of the running agent
+                if path.is_symlink() or (path.is_file() and path.stat().st_nlink > 1):
+                    return f"{path} is a symbolic or hard link; replace it with a copy or a bind mount"
+        return ""
+
+    def _unfinished_work(self) -> str:
+        """Describes work of a root agent that a read-only agent couldn't finish; else returns an empty string."""
         if self.find("state/*/*/unconfirmed/*/change.json"):
             return "a change there awaits `qd confirm`; confirm it, or wait for its rollback"
         for path in self.find("state/*/*/jobs/*/round.json"):
-            with self.as_owner():
-                turn = read_json(path, dict)
+            turn = read_json(path, dict)
             if isinstance(turn, dict) and turn.get("stage") not in ("done", "failed"):
                 # A job that failed on a full disk couldn't record its end.
                 return f"a job is running there; wait for it, or delete {path} if `qd jobs` shows that it has ended"

@@ -16,7 +16,7 @@ from tui.deploy.host_facts import release_of
 from tui.deploy.membership import MeshMembership, running_daemons
 from tui.deploy.planned_host import PlannedHost
 from tui.deploy.ssh_login import HostError
-from tui.ops.unwatched_forecast import ALWAYS_UNWATCHED, forecast_gaps
+from tui.ops.unwatched_forecast import ALWAYS_UNWATCHED, adopted_only_on, forecast_gaps
 
 logger = logging.getLogger(__name__)
 
@@ -39,7 +39,7 @@ async def plan_modes(
             plan.host.task.fail(obstacle)
         elif plan.changes_mode and plan.is_read_only:
             await _require_current_hosts(plan, membership)
-            completed.append(replace(plan, unwatched=await _unwatched(plan, membership)))
+            completed.append(await _with_forecast(plan, plans, membership))
         elif plan.changes_mode:
             completed.append(replace(plan, genesis=load_genesis(home, membership.mesh)))
         else:
@@ -59,7 +59,7 @@ def _mode_obstacle(plan: PlannedHost) -> str:
             f"version {plan.bundle.number} has no read-only mode; to go back to that version, first deploy the "
             "current one with --no-read-only"
         )
-    return host.installed["unfinished"] if plan.changes_mode else ""
+    return host.installed["conversion_obstacle"] if plan.changes_mode else ""
 
 
 async def _require_current_hosts(plan: PlannedHost, membership: MeshMembership) -> None:
@@ -70,11 +70,18 @@ async def _require_current_hosts(plan: PlannedHost, membership: MeshMembership) 
         raise Refused("old_build", f"deploy: {too_old(*older, to='work with read-only hosts')}")
 
 
-async def _unwatched(plan: PlannedHost, membership: MeshMembership) -> Sequence[str]:
+async def _with_forecast(
+    plan: PlannedHost, plans: Sequence[PlannedHost], membership: MeshMembership
+) -> PlannedHost:
     client = await membership.find()
     if client is None or plan.host.node is None or plan.host.is_new:
-        return ALWAYS_UNWATCHED
-    return await forecast_gaps(client, plan.host.node, membership.mesh)
+        return replace(plan, unwatched=ALWAYS_UNWATCHED)
+    converted = {each.host.node for each in plans if each.is_read_only and each.host.node}
+    return replace(
+        plan,
+        unwatched=await forecast_gaps(client, plan.host.node, membership.mesh),
+        adopted=await adopted_only_on(client, plan.host.node, converted, membership.mesh),
+    )
 
 
 @contextlib.asynccontextmanager

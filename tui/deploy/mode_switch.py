@@ -8,14 +8,16 @@ This module is sent to the host with `on_host`, so it uses only the standard lib
 
 from __future__ import annotations
 
+import hashlib
 import json
 import logging
 import os
 import shutil
 from collections.abc import Callable
+from pathlib import Path
 
 from agent.process.system.folder_owner import agent_account
-from tui.deploy.agent_service import Systemd, read_text, write_atomically
+from tui.deploy.agent_service import Systemd, read_json, read_text, write_atomically
 from tui.deploy.agent_user import give_folder, make_user
 from tui.deploy.host_command import HEARTBEATS, remove_shared_folders
 from tui.deploy.host_config import ConfigFile
@@ -27,6 +29,9 @@ from tui.deploy.version_trial import UPGRADE_TIMEOUT_S, VersionTrial
 logger = logging.getLogger(__name__)
 
 RECLAIM_TIMEOUT_S = 120.0
+ROOTS_STATE = ("*/*/daemons/*/snapshot*", "*/*/images/updates.json")
+"""Patterns for the state that only a root agent uses. A return to root keeps each file whose checksum still matches."""
+STATE_CHECKSUMS = "state-checksums.json"
 
 
 class ModeSwitch:
@@ -40,9 +45,6 @@ class ModeSwitch:
     def to_read_only(self) -> NodeRow:
         """Restarts a root agent as a read-only agent. Raises InstallError on failure."""
         install = self._install
-        reason = install.unfinished_work()
-        if reason:
-            raise InstallError(reason)
         make_user(install.code, install.home)
         respond(step="restarting the agent in read-only mode")
         return self._switch(self.confine, self.release, "runs as root again")
@@ -95,6 +97,10 @@ class ModeSwitch:
         install = self._install
         make_user(install.code, install.home)
         self._stop()
+        # Checked after the stop, when nobody can start another command.
+        obstacle = install.conversion_obstacle()
+        if obstacle:
+            raise InstallError(obstacle)
         if not install.is_read_only():
             self._save_config()
         self._service.set_drop_in(install.order["drop_in"])
@@ -124,6 +130,7 @@ class ModeSwitch:
         shutil.copytree(
             install.home / "config", install.root_config / "config", symlinks=True, ignore=without_mesh_keys
         )
+        save_checksums(install.home / "state", install.root_config)
         os.sync()
 
     def save_settings(self) -> None:
@@ -160,3 +167,26 @@ class ModeSwitch:
         install.read_only_mark.unlink(missing_ok=True)
         self._service.set_drop_in("")
         shutil.rmtree(install.root_config)
+
+
+def save_checksums(state: Path, copy: Path) -> None:
+    """Records the checksums of ROOTS_STATE in root's folder `copy`."""
+    write_atomically(copy / STATE_CHECKSUMS, json.dumps(_checksums(state)))
+
+
+def unchanged_state(state: Path, copy: Path) -> set[Path]:
+    """Returns the files that haven't changed since `save_checksums`."""
+    saved = read_json(copy / STATE_CHECKSUMS, dict) or {}
+    return {Path(name) for name, checksum in _checksums(state).items() if saved.get(name) == checksum}
+
+
+def _checksums(state: Path) -> dict[str, str]:
+    checksums = {}
+    for pattern in ROOTS_STATE:
+        for path in filter(Path.is_file, state.glob(pattern)):
+            digest = hashlib.sha256()
+            with path.open("rb") as file:
+                while chunk := file.read(2**20):
+                    digest.update(chunk)
+            checksums[str(path)] = digest.hexdigest()
+    return checksums

@@ -125,7 +125,7 @@ class Orders:
                 "key_generation": install.key_generation(mesh),
                 "read_only": install.is_read_only(),
                 "drop_in": install.service.drop_in(),
-                "unfinished": install.unfinished_work(),
+                "conversion_obstacle": install.conversion_obstacle(),
                 "drained": install.drained_file.exists(),
             }
 

@@ -36,6 +36,8 @@ class PlannedHost(NamedHost):
     """Name of the node whose mesh key replaces the host's outdated key; empty if the key isn't outdated."""
     unwatched: Sequence[str] = ()
     """Descriptions of what the agent no longer sees once the host is read-only."""
+    adopted: Sequence[str] = ()
+    """The daemons whose adopted unit or container then exists only on read-only hosts."""
     genesis: str = ""
     """The mesh's first operators according to this machine, for a host that returns to root."""
 
@@ -78,7 +80,13 @@ class PlannedHost(NamedHost):
 
     def plan_text(self) -> str:
         """Describes the planned change and uploads for the operator."""
-        parts = (self._change_text(), self._key_text(), self.copy_text(), self._mode_text())
+        parts = (
+            self._change_text(),
+            self._key_text(),
+            self.copy_text(),
+            self._mode_text(),
+            self._adopted_text(),
+        )
         return "; ".join(filter(None, parts))
 
     def _mode_text(self) -> str:
@@ -97,6 +105,14 @@ class PlannedHost(NamedHost):
                 f"unwatched from then on: {', '.join(self.unwatched)}"
             )
         return "stops being read-only and runs as root; manual changes to its configuration are set aside"
+
+    def _adopted_text(self) -> str:
+        if not self.adopted:
+            return ""
+        return (
+            f"remove {', '.join(self.adopted)} from the spec, because an adopted service that only read-only hosts "
+            "have raises an alert if its `on` also selects other hosts"
+        )
 
     def _key_text(self) -> str:
         """Describes the replacement of an outdated mesh key. Returns an empty string if there is none."""

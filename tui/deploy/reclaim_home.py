@@ -18,7 +18,8 @@ import shutil
 import sqlite3
 import stat
 import sys
-from collections.abc import Callable, Container
+import tempfile
+from collections.abc import Callable
 from pathlib import Path
 
 from agent.chain.journal import journal_tables
@@ -28,9 +29,12 @@ from agent.mesh.admission.invitations import INVITATIONS_FACT
 from agent.mesh.admission.key_replacement import CLIENT_KEY_COMMENT
 from agent.mesh.admission.rekey import replace_shared_keys
 from agent.process.home import Home, make_identity, write_private
+from agent.process.system.folder_owner import is_agent_user
+from agent.programs.copies import user_chains
 from agent.programs.restore import SPEC
 from discovery.errors import LocalError, QuarterdeckError
 from discovery.wording import some_names
+from tui.deploy.mode_switch import unchanged_state
 
 logger = logging.getLogger(__name__)
 
@@ -40,7 +44,7 @@ KEPT_STATE = frozenset(
     {
         *("identity_ed25519", "identity_ed25519.pub", "lock"),
         *("journal.db", "journal.db-wal", "chains.db", "chains.db-wal"),
-        *("artifacts", "checks", "hardware.json", "last_copies", "secrets"),
+        *("artifacts", "checks", "events.json", "hardware.json", "last_copies", "secrets"),
     }
 )
 """The entries of a node's folder that are kept. Others, such as `unconfirmed` and `jobs`, can hold commands."""
@@ -51,6 +55,8 @@ CLIENT_CACHES = ("hosts.json", "known_agents")
 """Files that `qd` writes by itself, so that a change isn't worth a notice."""
 UNSIGNED_FACTS = (SPEC, GENESIS_FACT, INVITATIONS_FACT)
 """Values in the journal that an agent acts on without checking a signature."""
+KEPT_CHAIN_KEYS = ("schema", "mesh", f"note {user_chains.STATE_KEY}")
+"""The other keys in chains.db hold checkpoints of the admin chain, and say which signatures need no second check."""
 
 
 def reclaim_home(root: Path, copy: Path, mesh: str, node: str, operators_genesis: bytes) -> list[str]:
@@ -61,17 +67,14 @@ def reclaim_home(root: Path, copy: Path, mesh: str, node: str, operators_genesis
     genesis = _trusted_genesis(home, saved, mesh, operators_genesis)
 
     node_folder = home.node_dir(mesh, node)
-    _keep_only(root, ("config", "state", UNTRUSTED, "lost+found"))
-    _keep_only(home.state, (mesh,))
-    _keep_only(node_folder.parent, (node,))
-    _keep_only(node_folder, KEPT_STATE)
+    kept = {home.config, root / UNTRUSTED, root / "lost+found"}
+    kept |= {node_folder / name for name in KEPT_STATE}
+    kept.update(node_folder.glob("daemons/*/log*"))
+    _keep_only(root, kept | unchanged_state(home.state, copy))
     _filter_table(
         node_folder / "journal.db", journal_tables.TABLES, "facts", lambda key: key not in UNSIGNED_FACTS
     )
-    # The other keys hold checkpoints of the admin chain, and say which signatures need no second check.
-    _filter_table(
-        node_folder / "chains.db", feed_tables.TABLES, "meta", lambda key: key in ("schema", "mesh")
-    )
+    _filter_table(node_folder / "chains.db", feed_tables.TABLES, "meta", lambda key: key in KEPT_CHAIN_KEYS)
 
     write_private(saved.mesh_genesis_file(mesh), genesis)
     rejected = _restore_config(home, saved, mesh, root / UNTRUSTED)
@@ -98,14 +101,29 @@ def _take_folder(folder: Path) -> None:
         elif stat.S_ISREG(info.st_mode) and info.st_nlink == 1:
             path.chmod(0o600)
             os.chown(path, os.geteuid(), os.getegid())
+        elif stat.S_ISREG(info.st_mode) and is_agent_user(info.st_uid):
+            _replace_with_copy(path)
         else:
             logger.debug("deleting a link or a special file")
             path.unlink()
 
 
-def _keep_only(folder: Path, names: Container[str]) -> None:
-    for path in list(folder.glob("*")):
-        if path.name not in names:
+def _replace_with_copy(path: Path) -> None:
+    """Separates a file from its other names, such as those in a backup made with `cp -al`."""
+    descriptor, name = tempfile.mkstemp(dir=path.parent)
+    with os.fdopen(descriptor, "wb") as copy:
+        shutil.copyfile(path, name)
+        os.fsync(copy)
+    Path(name).replace(path)
+
+
+def _keep_only(folder: Path, kept: set[Path]) -> None:
+    """Deletes everything below `folder`, except for the paths in `kept` and their parent folders."""
+    for path in set(folder.iterdir()) - kept:
+        kept_inside = {each for each in kept if each.is_relative_to(path)}
+        if kept_inside and path.is_dir():
+            _keep_only(path, kept_inside)
+        else:
             _delete(path)
 
 

@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from typing import TYPE_CHECKING
 
+from agent.core.lists.daemons import DAEMONS
 from agent.core.lists.disks import DISKS, ListedDisk
 from agent.core.lists.hardware import HARDWARE, ListedHardware
 from agent.core.lists.listing import Query
@@ -40,6 +41,19 @@ async def forecast_gaps(client: Client, node_id: str, mesh: str | None = None) -
         return [MAYBE_UNWATCHED, *ALWAYS_UNWATCHED]
     phrases = [*_services(services.typed_rows()), *_storage(devices.typed_rows(), disks.typed_rows())]
     return [*map(clean, phrases), *ALWAYS_UNWATCHED]
+
+
+async def adopted_only_on(client: Client, node_id: str, converted: Container[str], mesh: str) -> list[str]:
+    """Returns the daemons that adopt a unit or container of this host, and of no host outside the ids `converted`."""
+    try:
+        services = await client.fetch(SERVICES, Query(mesh=mesh, nodes=(node_id,), all=True, usage=False))
+        daemons = await client.fetch(DAEMONS, Query(mesh=mesh))
+    except QuarterdeckError as error:
+        logger.debug("can't list the adopted services: %s", type(error).__name__)
+        return []
+    adopted = {row.wanted_as for row in services.typed_rows() if row.wanted_as}
+    elsewhere = {row.name for row in daemons.typed_rows() if row.state and row.node_id not in converted}
+    return sorted(map(clean, adopted - elsewhere))
 
 
 def _services(services: list[ListedService]) -> Iterator[str]:

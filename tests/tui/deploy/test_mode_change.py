@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 from pathlib import Path
 from unittest.mock import AsyncMock
 
@@ -9,7 +10,7 @@ import pytest
 
 from discovery.errors import Refused
 from tests.tui.deploy.fake_fleet import FakeFleet, results
-from tests.tui.deploy.fake_host import OLD, write
+from tests.tui.deploy.fake_host import OLD, OrderFailed, write
 from tui.deploy import mode_change
 from tui.deploy.agent_service import READ_ONLY_DROP_IN
 from tui.deploy.ssh_login import HostError
@@ -25,6 +26,7 @@ def fleet(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> FakeFleet:
     for host in fleet.hosts.values():
         host.row_changes[CURRENT] = {"level": 7}
     monkeypatch.setattr(mode_change, "forecast_gaps", AsyncMock(return_value=["3 docker containers"]))
+    monkeypatch.setattr(mode_change, "adopted_only_on", AsyncMock(return_value=["shop"]))
     return fleet
 
 
@@ -74,6 +76,7 @@ def test_conversion_names_the_gaps_and_drains_first(fleet: FakeFleet) -> None:
     fleet.start("web-1 --read-only", CURRENT)
 
     assert "unwatched from then on: 3 docker containers" in fleet.stderr
+    assert "remove shop from the spec" in fleet.stderr
     assert fleet.events_of("drain", "run", "resume") == ["web-1 drain", "web-1 run", "web-1 resume"]
     assert is_read_only(fleet)
     fleet.start("web-1 --no-read-only")
@@ -134,6 +137,32 @@ def test_unfinished_work_prevents_the_conversion(fleet: FakeFleet, file: str, re
     write(fleet.hosts["web-1"].home / "state/lab/web-1" / file, "{}")
     assert reason in fleet.deploy("web-1 --read-only")[0]["reason"]
     assert fleet.operations == []
+
+
+@pytest.mark.parametrize(
+    ("file", "reason"),
+    [("web-1/commands/1/monitor", "a command is running"), ("console/lock", "node console")],
+)
+def test_root_process_in_the_home_prevents_the_conversion(fleet: FakeFleet, file: str, reason: str) -> None:
+    fleet.start("web-1", CURRENT)
+    host = fleet.hosts["web-1"]
+    with write(host.home / "state/lab" / file).open() as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        assert reason in fleet.deploy("web-1 --read-only")[0]["reason"]
+        # The process may also have started after the plan was made.
+        with pytest.raises(OrderFailed, match=f"{reason}.*runs as root again"):
+            host.run(CURRENT, read_only=True)
+    fleet.start("web-1 --read-only")
+    assert is_read_only(fleet)
+
+
+@pytest.mark.parametrize("make_link", [Path.symlink_to, Path.hardlink_to])
+def test_linked_state_prevents_the_conversion(fleet: FakeFleet, make_link) -> None:
+    fleet.start("web-1", CURRENT)
+    host = fleet.hosts["web-1"]
+    lock = write(host.home / "state/lab/web-1/lock")
+    make_link(lock.with_name("journal.db"), write(host.root / "data/journal.db"))
+    assert "journal.db is a symbolic or hard link" in fleet.deploy("web-1 --read-only")[0]["reason"]
 
 
 def test_reinstalled_host_inherits_the_mode(fleet: FakeFleet) -> None:

@@ -17,6 +17,7 @@ from agent.process.home import Home
 from discovery.errors import LocalError
 from discovery.identity import Identity
 from tests.tui.deploy.fake_host import write
+from tui.deploy.mode_switch import save_checksums
 from tui.deploy.reclaim_home import reclaim_home
 
 
@@ -102,10 +103,41 @@ def test_unsigned_state_is_dropped_from_the_databases(home: Home, tmp_path: Path
         db.executescript(feed_tables.TABLES)
         db.execute("CREATE TRIGGER again AFTER INSERT ON records BEGIN SELECT 1; END")
         feed_tables.put_note(db, "admin checked", b"everything")
+        feed_tables.put_note(db, "user chains", b"retention")
 
     reclaim(tmp_path)
 
     assert read_facts(node / "journal.db") == {"last_port": 7420}
     with contextlib.closing(sqlite3.connect(node / "chains.db")) as db:
         assert feed_tables.read_note(db, "admin checked") is None
+        assert feed_tables.read_note(db, "user chains") == b"retention"
         assert db.execute("SELECT * FROM sqlite_master WHERE type = 'trigger'").fetchall() == []
+
+
+def test_snapshots_and_image_records_are_kept_unless_changed(home: Home, tmp_path: Path) -> None:
+    node = home.node_dir("lab", "nas")
+    kept = [
+        write(node / name, "root's")
+        for name in ("daemons/a/snapshot", "daemons/a/log", "images/updates.json")
+    ]
+    changed = write(node / "daemons/b/snapshot", "root's")
+    save_checksums(home.state, tmp_path / "copy")
+    deleted = [
+        write(path, "other") for path in (changed, node / "daemons/c/snapshot", node / "daemons/a/run.json")
+    ]
+
+    reclaim(tmp_path)
+
+    assert [path for path in (*kept, *deleted) if path.exists()] == kept
+
+
+def test_identity_survives_a_backup_with_hard_links(
+    home: Home, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tui.deploy.reclaim_home.is_agent_user", lambda uid: True)
+    key = write(home.node_dir("lab", "nas") / "identity_ed25519", "key")
+    (tmp_path / "backup").hardlink_to(key)
+
+    reclaim(tmp_path)
+
+    assert (key.read_text(), key.stat().st_nlink) == ("key", 1)
