@@ -49,6 +49,34 @@ services:
 networks: {{back: {{}}}}
 secrets: {{key: {{file: ./one.env}}}}
 """
+BLOG = {
+    "compose.yaml": f"""\
+include: [cache/compose.yaml]
+x-defaults: &defaults
+  restart: on-failure:3
+  logging: {{options: {{max-size: 1m}}}}
+services:
+  web:
+    <<: *defaults
+    image: {PUBLIC}/blog:${{TAG:-latest}}
+    container_name: blog
+    environment: [TZ=$TZ]
+    env_file: [.env, {{path: local.env, required: false}}]
+    ports: ["8070:80"]
+    volumes: [./posts/:/posts, {{type: tmpfs, target: /scratch}}]
+    tmpfs: /run:size=1m
+    cap_add: [NET_ADMIN]
+    cap_drop: [mknod]
+    working_dir: /posts/
+    depends_on: [cache]
+    healthcheck: {{test: wget -qO- 127.0.0.1 || exit 1, interval: 3s}}
+""",
+    "compose.override.yaml": 'services: {web: {ports: !override ["${WEB_PORT}:80"], labels: [tier=front]}}\n',
+    ".env": '# local settings\nTZ="Europe/Oslo"\nWEB_PORT=8071\n',
+    "cache/compose.yaml": "services: {cache: {extends: {file: base.yaml, service: base}}}\n",
+    "cache/base.yaml": f'services: {{base: {{image: "{PUBLIC}/blog", read_only: true, tmpfs: [/www]}}}}\n',
+    "posts/first": "hello",
+}
 
 
 @pytest.fixture(scope="module")
@@ -139,6 +167,25 @@ def test_good_image_rolls_through_both_hosts_with_one_digest(lab: ImageLab, phon
     assert first.output("docker ps -qf name=shop-db") == database
     assert [lab.images()[f"{name}/shop-app-1"]["state"] for name in NAMES] == ["current", "pending"]
     assert phone.texts() == []
+
+
+def test_project_of_several_files_is_updated_unless_an_owner_has_only_sudo(lab: ImageLab) -> None:
+    host = lab.hosts[1]
+    lab.registry.release("blog", 1)
+    for name, text in BLOG.items():
+        host.write(f"srv/blog/{name}", text)
+    host.output(
+        "cd /srv/blog && docker compose up -d --wait && useradd -G sudo editor && chown editor cache/base.yaml"
+    )
+    lab.registry.release("blog", 2)
+    assert "add editor to the group docker" in images(lab, "update", "web-2/blog", "--dry-run")
+
+    host.output("usermod -aG docker editor")
+    assert "held back" not in images(lab, "update", "web-2/blog", *FAST)
+    assert [version(host, name) for name in ("blog", "blog-cache-1")] == ["2", "2"]
+    assert host.output("docker exec blog sh -c 'echo $TZ; cat first'").split() == ["Europe/Oslo", "hello"]
+    assert ":8071" in host.output("docker port blog")
+    assert "held back" not in images(lab, "update", "web-2/blog", "--dry-run")
 
 
 @pytest.mark.parametrize(

@@ -1,7 +1,7 @@
 """Chooses the user who runs Compose for a project.
 
 Whoever can change a project's files decides what its containers may do. Compose therefore runs only if all those users
-could use the engine anyway, directly or through sudo. This module reads no file's content.
+can use the engine's socket anyway. Access through sudo doesn't count: sudo asks for a password, and an edit doesn't.
 """
 
 from __future__ import annotations
@@ -13,49 +13,78 @@ import pwd
 import stat
 from pathlib import Path
 
+from agent.images.update.compose_references import Reference, read_references
 from agent.images.update.plan import ComposeFiles, UpdateError
 from agent.process.host_text import host_text
 from discovery.error_log import log_and_ignore
 
 logger = logging.getLogger(__name__)
 
-_SUDO_GROUPS = ("sudo", "wheel")
 _Entries = dict[Path, os.stat_result]
 
 
 def compose_user(files: ComposeFiles, socket: str) -> int:
-    """Returns the uid for a project's Compose commands: the files' owner, or root if the owner would need sudo.
+    """Returns the uid for a project's Compose commands: the files' owner, or root if the owner can't read all files.
 
     Raises UpdateError if a user who may not use Docker can change the files.
     """
     entries = _project_entries(files)
     engine = Path(socket).stat()
-    uids = {status.st_uid for status in entries.values()} - {0}
-    owners = [_trusted_owner(uid, engine) for uid in sorted(uids)]
+    _require_trusted(entries, Path(files.folder), engine)
+    owner_uids = {status.st_uid for status in entries.values()} - {0}
+    entries |= _verify_references(files, engine)
+    if os.geteuid() == 0:
+        for uid in sorted(owner_uids):
+            if _can_read_all(pwd.getpwuid(uid), entries):
+                return uid
+    return os.geteuid()
+
+
+def _verify_references(files: ComposeFiles, engine: os.stat_result) -> _Entries:
+    """Checks who can change the files that a project's files name, and returns their status. Reads only trusted files."""
+    folder = Path(files.folder)
+    pending = [Reference(folder / name, folder) for name in files.config_files]
+    seen = set()
+    all_entries: _Entries = {}
+    while pending:
+        reference = pending.pop()
+        if reference in seen or reference.path == Path(os.devnull):
+            continue
+        seen.add(reference)
+        # A missing file may be optional. Whoever can write to the nearest folder could create the file.
+        existing = next(filter(os.path.lexists, (reference.path, *reference.path.parents)))
+        entries = _entries_of([existing])
+        _require_trusted(entries, existing, engine)
+        all_entries |= entries
+        if reference.base is not None:
+            pending += read_references(reference.path, reference.base)
+    return all_entries
+
+
+def _require_trusted(entries: _Entries, target: Path, engine: os.stat_result) -> None:
+    """Raises UpdateError if a user who may not use the engine can change an entry, or add a file to `target`."""
     for path, status in entries.items():
-        # In a sticky folder, others can't replace entries. They could still add `.env` to the project's own folder.
-        is_sticky_parent = status.st_mode & stat.S_ISVTX and not path.samefile(files.folder) and path.is_dir()
+        _require_trusted_owner(path, status.st_uid, engine)
+        # In a sticky folder, others can't replace entries. They could still add one, such as `.env`.
+        is_sticky_parent = status.st_mode & stat.S_ISVTX and not path.samefile(target) and path.is_dir()
         if is_sticky_parent or stat.S_ISLNK(status.st_mode):
             continue
         is_group_writable = status.st_mode & stat.S_IWGRP and not _is_trusted_group(status.st_gid, engine)
         if is_group_writable or status.st_mode & stat.S_IWOTH:
-            raise UpdateError(f"other users can change {host_text(path)}")
-
-    if os.geteuid() == 0:
-        for owner in owners:
-            if not _needs_sudo(owner, entries, engine):
-                return owner.pw_uid
-    return os.geteuid()
+            raise UpdateError(f"other users can change {host_text(path)}; run `chmod go-w` on it")
 
 
-def _trusted_owner(uid: int, engine: os.stat_result) -> pwd.struct_passwd:
+def _require_trusted_owner(path: Path, uid: int, engine: os.stat_result) -> None:
     try:
         account = pwd.getpwuid(uid)
     except KeyError:
-        raise UpdateError(f"its Compose files belong to uid {uid}, which has no account") from None
-    if not _may_use_engine(account, engine):
-        raise UpdateError(f"its Compose files belong to {host_text(account.pw_name)}, who may not use Docker")
-    return account
+        raise UpdateError(f"{host_text(path)} belongs to uid {uid}, which has no account") from None
+    if not _has_access(account, engine, os.W_OK):
+        name = host_text(account.pw_name)
+        raise UpdateError(
+            f"{host_text(path)} belongs to {name}, who may not use Docker; add {name} to the group docker, "
+            "or make root the owner of the files and their folders"
+        )
 
 
 def _is_trusted_group(gid: int, engine: os.stat_result) -> bool:
@@ -71,42 +100,36 @@ def _is_trusted_group(gid: int, engine: os.stat_result) -> bool:
     # A directory service may list no accounts, so a group without known members isn't necessarily empty.
     with log_and_ignore(logger, "looking up the user of a private group", KeyError):
         members.append(pwd.getpwnam(group.gr_name))
-    return bool(members) and all(_may_use_engine(member, engine) for member in members)
+    return bool(members) and all(_has_access(member, engine, os.W_OK) for member in members)
 
 
-def _may_use_engine(account: pwd.struct_passwd, engine: os.stat_result) -> bool:
-    # `sudo -l` can't decide this: with `targetpw`, it lists every command for users who don't know root's password.
-    for name in _SUDO_GROUPS:
-        with log_and_ignore(logger, "looking up a group of administrators", KeyError):
-            if _is_member(account, grp.getgrnam(name).gr_gid):
-                return True
-    return _has_access(account, engine, os.W_OK)
-
-
-def _needs_sudo(account: pwd.struct_passwd, entries: _Entries, engine: os.stat_result) -> bool:
-    can_read_files = all(
+def _can_read_all(account: pwd.struct_passwd, entries: _Entries) -> bool:
+    return all(
         _has_access(account, status, os.X_OK if stat.S_ISDIR(status.st_mode) else os.R_OK)
         for status in entries.values()
     )
-    return not (can_read_files and _has_access(account, engine, os.W_OK))
 
 
 def _project_entries(files: ComposeFiles) -> _Entries:
-    """Returns the status of a project's files, and of each folder and link on the way to them."""
     folder = Path(files.folder)
     if not folder.is_absolute() or not files.config_files:
         raise UpdateError("its labels don't name its Compose files")
     names = [*files.config_files, *files.env_files, "."]
     if os.path.lexists(folder / ".env"):
         names.append(".env")
+    return _entries_of([folder / name for name in names])
+
+
+def _entries_of(paths: list[Path]) -> _Entries:
+    """Returns the status of files, and of each folder and link on the way to them."""
     entries: _Entries = {}
-    for name in names:
+    for path in paths:
         try:
-            _add_entries(folder / name, entries)
+            _add_entries(path, entries)
         except (FileNotFoundError, NotADirectoryError, ValueError):
-            raise UpdateError(f"its file {folder / name} is not on this host") from None
+            raise UpdateError(f"its file {path} is not on this host") from None
         except OSError as error:
-            raise UpdateError(f"its file {folder / name} can't be read: {error.strerror}") from None
+            raise UpdateError(f"its file {path} can't be read: {error.strerror}") from None
     return entries
 
 
@@ -124,8 +147,5 @@ def _has_access(account: pwd.struct_passwd, status: os.stat_result, access: int)
     if account.pw_uid in (0, status.st_uid):
         return True
     group_bit = access << 3
-    return bool(status.st_mode & (group_bit if _is_member(account, status.st_gid) else access))
-
-
-def _is_member(account: pwd.struct_passwd, gid: int) -> bool:
-    return gid in os.getgrouplist(account.pw_name, account.pw_gid)
+    is_member = status.st_gid in os.getgrouplist(account.pw_name, account.pw_gid)
+    return bool(status.st_mode & (group_bit if is_member else access))

@@ -53,13 +53,14 @@ def test_root_never_runs_compose_for_files_that_another_user_controls(tmp_path, 
         compose_user(files, socket)
 
 
-def test_root_runs_compose_for_an_owner_who_needs_sudo(tmp_path, files, monkeypatch):
+def test_owner_needs_the_socket_even_with_sudo(tmp_path, files, monkeypatch):
     socket = tmp_path / "socket"
     owner = pwd.getpwnam("daemon")
-    monkeypatch.setattr("agent.images.update.file_owner._SUDO_GROUPS", ("daemon",))
+    monkeypatch.setattr(grp, "getgrnam", lambda name: grp.struct_group((name, "x", owner.pw_gid, ["daemon"])))
     os.chown(tmp_path / "shop", owner.pw_uid, owner.pw_gid)
     (tmp_path / "shop").chmod(0o775)
-    assert compose_user(files, str(socket)) == 0
+    with pytest.raises(UpdateError, match="add daemon to the group docker, or make root the owner"):
+        compose_user(files, str(socket))
     os.chown(socket, owner.pw_uid, 0)
     assert compose_user(files, str(socket)) == owner.pw_uid
     (tmp_path / "shop/.env").chmod(0o600)
@@ -68,6 +69,53 @@ def test_root_runs_compose_for_an_owner_who_needs_sudo(tmp_path, files, monkeypa
     monkeypatch.setattr(grp, "getgrgid", lambda gid: grp.struct_group(("daemon", "x", gid, ["nobody"])))
     with pytest.raises(UpdateError, match="other users can change"):
         compose_user(files, str(socket))
+
+
+@pytest.mark.parametrize(
+    ("text", "name"),
+    [
+        ("include: [../base/c.yaml, compose.yaml]", "c.yaml"),
+        ("include: [../base/c.yaml]", ".env"),
+        ("include: [{path: [../base/c.yaml]}]", "db.env"),
+        ("include: [{path: compose.yaml, env_file: ../base/db.env}]", "db.env"),
+        ("include: [{path: compose.yaml, project_directory: ../links, env_file: ../base/.env}]", ".env"),
+        ("services: {a: {extends: {file: ../base/c.yaml, service: db}}}", "db.env"),
+        ("x: &x {env_file: ../base/db.env}\nservices: {a: {<<: *x, ports: !reset []}}", "db.env"),
+        (
+            "\ufeffname: =\r\n---\r\nservices:\t# all\r\n  a: {label_file: !override [../base/db.env]}",
+            "db.env",
+        ),
+        ("services: {a: {env_file: [/dev/null, $MORE, {path: ../base/new/x, required: false}]}}", "."),
+    ],
+)
+def test_files_that_a_compose_file_names_need_a_trusted_owner(tmp_path, files, text, name):
+    base = tmp_path / "base"
+    base.mkdir(0o755)
+    for each in ("c.yaml", ".env", "db.env"):
+        (base / each).touch(0o644)
+    (base / "c.yaml").write_text("services: {db: {env_file: db.env}}")
+    (tmp_path / "real/compose.yaml").write_text(text)
+    assert compose_user(files, str(tmp_path / "socket")) == 0
+    os.chown(base / name, pwd.getpwnam("nobody").pw_uid, 0)
+    with pytest.raises(UpdateError, match=f"^{base / name} belongs to nobody"):
+        compose_user(files, str(tmp_path / "socket"))
+
+
+@pytest.mark.parametrize(
+    ("text", "reason"),
+    [
+        ("include: [$BASE/c.yaml]", "use a plain path"),
+        ("include: ['https://ci:hunter2@git.test/c.git']", "use a plain path"),
+        ("include: [gone.yaml]", "can't be read"),
+        ("services: {a: {env_file: /tmp/absent/a.env}}", "other users can change /tmp"),
+        ("token: 'hunter2", "not valid YAML"),
+    ],
+)
+def test_file_with_an_unknown_owner_holds_the_project_back(tmp_path, files, text, reason):
+    (tmp_path / "real/compose.yaml").write_text(text)
+    with pytest.raises(UpdateError, match=reason) as caught:
+        compose_user(files, str(tmp_path / "socket"))
+    assert "hunter2" not in str(caught.value)
 
 
 def test_project_whose_files_are_elsewhere_is_held_back(tmp_path, files):
