@@ -25,12 +25,6 @@ def passed_digests(jobs: Jobs, job_id: str) -> dict[str, str]:
     return digests
 
 
-def rolled_back_digests(jobs: Jobs) -> list[str]:
-    """Returns the digests and image ids that any host has rolled back, or has skipped for that reason."""
-    steps = (step for _, progress in jobs.values() for step in progress.steps.values())
-    return sorted({digest for step in steps if step.images for digest in step.images.rolled_back})
-
-
 def recovered_by(jobs: Jobs, job_id: str) -> str | None:
     """Returns the id of the rollback or update that has repaired a failed image job's host; None if there is none.
 

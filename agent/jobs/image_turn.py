@@ -6,8 +6,7 @@ import logging
 import shutil
 import sys
 import time
-from collections.abc import Awaitable, Callable, Sequence
-from pathlib import Path
+from collections.abc import Sequence
 
 import msgspec
 
@@ -19,10 +18,12 @@ from agent.images import IMAGES_FOLDER
 from agent.images.update.plan import PLAN_FILE, REQUEST_FILE, UpdatePlan, UpdateRequest
 from agent.jobs.gate_conditions import UnmetCondition, unmet_text
 from agent.jobs.health_gate import HealthGate
-from agent.jobs.image_jobs import Jobs, passed_digests, rolled_back_digests
+from agent.jobs.image_jobs import passed_digests
 from agent.jobs.image_preview import require_real_engines
 from agent.jobs.job_state import IMAGES_MAX, ImageReport
-from agent.jobs.turn_state import TurnFailed, TurnState
+from agent.jobs.turn_commands import TurnCommands
+from agent.jobs.turn_state import TurnFailed
+from agent.jobs.turn_tracker import TurnTracker
 from agent.patches.package_state import join_messages, load
 from agent.process.system.disk_threads import write_in_order
 from agent.process.system.small_files import write_file
@@ -38,25 +39,22 @@ BROKEN_S = 30.0
 class ImageTurn:
     """The image steps of one attempt at a job.
 
-    `run_command(job, argv, folder)` runs a command that survives the agent, and raises TurnFailed if the command fails.
+    `rolled_back` has the digests and image ids that the mesh's hosts report as rolled back.
     """
 
     def __init__(
-        self,
-        context: NodeContext,
-        health: HealthGate,
-        folder: Path,
-        state: TurnState,
-        run_command: Callable[[Job, Sequence[str], Path], Awaitable[None]],
+        self, context: NodeContext, health: HealthGate, tracker: TurnTracker, rolled_back: list[str]
     ) -> None:
         self._context = context
         self._health = health
-        self._folder = folder
-        self._state = state
-        self._run_command = run_command
+        self._tracker = tracker
+        self._folder = tracker.folder
+        self._state = tracker.state
+        self._commands = TurnCommands(context, tracker)
+        self._rolled_back = rolled_back
         self._broken_since: dict[str, float] = {}
 
-    async def prepare(self, job: Job, jobs: Jobs) -> None:
+    async def prepare(self, job: Job) -> None:
         """Plans the changes and downloads the images. Sets `state.image_work` if any service has to change."""
         args = job.args.images
         assert args is not None
@@ -68,8 +66,8 @@ class ImageTurn:
             rollback=args.rollback,
             is_window=job.window is not None,
             is_retry=bool(state.attempt),
-            digests=passed_digests(jobs, state.job),
-            rolled_back=rolled_back_digests(jobs),
+            digests=passed_digests(self._tracker.jobs(), state.job),
+            rolled_back=self._rolled_back,
         )
         await write_in_order(
             write_file, self._folder / REQUEST_FILE, msgspec.json.encode(request), durable=True
@@ -184,7 +182,7 @@ class ImageTurn:
         package_output = self._state.output
         argv = [sys.executable, "-P", "-m", "agent.images.update.main", step, str(self._folder)]
         try:
-            await self._run_command(job, argv, folder)
+            await self._commands.run(job, argv, folder)
         except TurnFailed as error:
             # A step that exits with 1 and prints nothing has written its error to the plan.
             if self._state.status == 1 and not self._state.output:

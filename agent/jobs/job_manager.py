@@ -336,9 +336,9 @@ class JobManager:
                 last_step, stage="failed", result="refused", reason=reason[:REASON_CHARS], at_ms=wall_ms()
             )
         else:
-            if not known.ended:
+            if not known.tracker.ended:
                 known.abort("its turn was interrupted; see `qd failures`")
-            step = known.step
+            step = known.tracker.step
         await self._commit(step)
 
     def _is_coordinator(self, job: Job, progress: Progress) -> bool:
@@ -463,7 +463,7 @@ class JobManager:
             raise Refused("too_early", f"{name} has not received the retry request yet")
         if known is not None and known.state.attempt >= own_attempt:
             # This attempt has already started, so the coordinator must have missed the report.
-            self._tasks.spawn(self._commit(known.step))
+            self._tasks.spawn(self._commit(known.tracker.step))
             return
         self._check_may_begin(job, progress)
         self._start_turn(job, await self._store_new_attempt(job_id, own_attempt, known))
@@ -478,7 +478,7 @@ class JobManager:
         require_allowed(name, self._context.settings.restriction, Effect.RUN_PROGRAMS)
         if self._id not in next_hosts(job, progress, wall_ms()):
             raise Refused("too_early", f"it is not the turn of {name}")
-        if self._turn is not None and not self._turn.ended:
+        if self._turn is not None and not self._turn.tracker.ended:
             raise Refused("busy", f"{name} is still busy with job {self._turn.state.job}")
         if not self._engine.loop.life.joined:
             raise Refused("joining", f"{name} is still starting")
@@ -497,7 +497,7 @@ class JobManager:
             before = previous.state
         turn = self._build_turn(before.next_attempt(attempt, wall_ms()))
         try:
-            await turn.save()
+            await turn.tracker.save()
         except OSError as error:
             raise Refused("failed", f"can't store its progress in {self.folder}: {error.strerror}") from error
         return turn
@@ -529,11 +529,14 @@ class JobManager:
 
     def _build_turn(self, state: TurnState) -> HostTurn:
         from agent.jobs.host_turn import HostTurn
+        from agent.jobs.image_turn import ImageTurn
+        from agent.jobs.turn_tracker import TurnTracker
 
         folder = self.folder / state.job
-        return HostTurn(
-            self._context, self._engine, self._health(), folder, state, self._report_step, self._with_progress
-        )
+        health = self._health()
+        tracker = TurnTracker(self._context, health, folder, state, self._report_step, self._with_progress)
+        images = ImageTurn(self._context, health, tracker, sorted(self._known_jobs.rolled_back))
+        return HostTurn(self._context, self._engine, health, tracker, images)
 
     def _start_turn(self, job: Job, turn: HostTurn) -> None:
         self._turn = turn

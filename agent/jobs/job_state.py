@@ -166,6 +166,8 @@ class KnownJobs:
     def __init__(self) -> None:
         self.jobs: dict[str, dict[tuple[str, int], _Reports]] = {}
         """Reports by job, then by host and attempt."""
+        self.rolled_back: set[str] = set()
+        """Digests and image ids that any host has rolled back, or has skipped for that reason. `forget` keeps them."""
         self._kept: frozenset[str] = frozenset()
         self._newest_dropped = ""
 
@@ -204,6 +206,8 @@ class KnownJobs:
         reports = self.jobs.setdefault(step.job, {}).setdefault((step.host, step.attempt), _Reports())
         if by_host:
             reports.add_own(_Report(position, step))
+            if step.images is not None:
+                self.rolled_back.update(step.images.rolled_back)
             return True
         reports.add_missed(_Report(position, step))
         return reports.failure() is not None

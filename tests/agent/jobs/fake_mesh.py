@@ -20,6 +20,8 @@ from agent.jobs import (
     patch_turn,
     patch_windows,
     reboot_blockers,
+    turn_commands,
+    turn_tracker,
 )
 from agent.jobs.job_methods import JobMethods
 from discovery import levels
@@ -85,9 +87,17 @@ class FakeMesh:
 
     def _replace_system(self, monkeypatch):
         patch = monkeypatch.setattr
-        for module in (host_turn, job_manager, patch_windows, patch_turn, job_handlers):
+        for module in (
+            host_turn,
+            job_manager,
+            patch_windows,
+            patch_turn,
+            job_handlers,
+            turn_commands,
+            turn_tracker,
+        ):
             patch(module, "wall_ms", lambda: self.now_ms)
-        for module in (host_turn, image_turn, patch_turn):
+        for module in (host_turn, image_turn, patch_turn, turn_commands):
             patch(module, "RemoteCommand", FakeCommand)
         for module in (host_turn, reboot_blockers):
             patch(module, "working_managers", returning(lambda host: host.blockers["managers"]))
@@ -95,9 +105,9 @@ class FakeMesh:
         patch(host_turn.RunningTasks, "blockers", returning(lambda host: host.blockers["tasks"]))
         patch(host_turn, "reboot_reason", returning(lambda host: host.reboot_reason))
         patch(host_turn, "boot_id", lambda: f"boot-{CURRENT.get().boots}")
-        patch(host_turn, "last_output", lambda folder, size: b"last line\n")
+        patch(turn_commands, "last_output", lambda folder, size: b"last line\n")
         patch(
-            host_turn,
+            turn_commands,
             "save_failed_output",
             lambda context, command: CURRENT.get().kept_output.append(command),
         )

@@ -8,7 +8,8 @@ import pytest
 
 from agent.core.quantities import DEADLINE_MAX_MS
 from agent.jobs.gate_conditions import UnmetCondition
-from agent.jobs.host_turn import last_line, last_lines
+from agent.jobs.host_turn import last_line
+from agent.jobs.turn_commands import last_lines
 from agent.jobs.turn_state import TurnState, stored_turns
 from agent.process.masking import remember_secret
 from discovery.errors import Refused
@@ -417,8 +418,8 @@ def test_long_wait_reason_is_cut_and_the_end_of_the_wait_is_stored(mesh, host):
 
 def test_progress_is_flushed_to_the_disk(mesh, host, monkeypatch):
     calls = set()
-    monkeypatch.setattr("agent.jobs.host_turn.write_file", lambda path, data, durable: calls.add(durable))
-    monkeypatch.setattr("agent.jobs.host_turn.sync_folder", calls.add)
+    monkeypatch.setattr("agent.jobs.turn_tracker.write_file", lambda path, data, durable: calls.add(durable))
+    monkeypatch.setattr("agent.jobs.turn_tracker.sync_folder", calls.add)
     mesh.play(RUN)
     assert calls == {True, host.manager.folder}
 
@@ -431,7 +432,7 @@ def test_quoted_output_has_no_stored_secret():
 
 
 def test_wait_for_a_blocker_times_out_and_an_agent_restart_does_not_extend_it(mesh, host, monkeypatch):
-    monkeypatch.setattr("agent.jobs.host_turn.BLOCKED_S", 20)
+    monkeypatch.setattr("agent.jobs.turn_tracker.BLOCKED_S", 20)
     host.blockers["tasks"] = ["backup"]
     mesh.play(REBOOT, seconds=12)
     host.restart_agent(is_clean=False)
@@ -465,7 +466,7 @@ def test_failure_after_the_resume_does_not_say_that_the_host_is_drained(mesh, ho
 
 
 def test_unreadable_output_does_not_fail_a_successful_command(mesh, host, monkeypatch):
-    monkeypatch.setattr("agent.jobs.host_turn.last_output", Mock(side_effect=OSError()))
+    monkeypatch.setattr("agent.jobs.turn_commands.last_output", Mock(side_effect=OSError()))
     mesh.play(RUN)
     assert (host.outcome, host.result["output"]) == (DONE, None)
 

@@ -108,6 +108,23 @@ def test_failed_update_blocks_windows_and_its_rollback_is_skipped_on_every_host(
     assert problems(mesh)[0].details[0] == "a: updated: shop/app 1 → 3"
 
 
+@pytest.mark.parametrize("restarts", [False, True])
+def test_rollback_outlives_the_job_list_and_then_the_log(mesh, registry, restarts):
+    mesh.play(UPDATE, "c", seconds=15)
+    mesh.play(ROLLBACK, "c", seconds=15)
+    mesh.jobs.clear()
+    for host in mesh.hosts:
+        host.manager.forget_unlisted()
+        if restarts:
+            host.restart_agent()
+    apply_spec(mesh, images='["shop"]', packages="false")
+    run_until(mesh, 120)
+    assert (mesh.row["done"], versions(mesh)) == (3, ["1"] * 3)
+    for host in mesh.hosts:
+        with host.as_current():  # this request has no digests from the log
+            assert "was rolled back" in host.containers.update(is_window=True).held["shop/app"]
+
+
 def test_window_with_packages_drains_only_the_hosts_that_upgrade(mesh):
     _, b, c = mesh.hosts
     b.plan = Plan()

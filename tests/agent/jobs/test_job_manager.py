@@ -359,7 +359,7 @@ def fill_disk(*args, **options):
 
 
 def test_host_with_a_full_disk_does_not_begin(mesh, host, monkeypatch):
-    monkeypatch.setattr("agent.jobs.host_turn.write_file", fill_disk)
+    monkeypatch.setattr("agent.jobs.turn_tracker.write_file", fill_disk)
     mesh.play(RUN, "a b")
     assert mesh.row["state"] == "failed" and "No space left" in mesh.row["reason"]
     assert mesh.order_of("work") == ""
@@ -370,7 +370,7 @@ def test_disk_that_fills_during_a_turn_fails_the_host_for_good(mesh, host, monke
     mesh.start(RUN, "a b", reboot="always")
     mesh.run_to(host, "work")
     with monkeypatch.context() as full_disk:
-        full_disk.setattr("agent.jobs.host_turn.write_file", fill_disk)
+        full_disk.setattr("agent.jobs.turn_tracker.write_file", fill_disk)
         mesh.run(30)
     host.restart_agent()
     mesh.run(60)
@@ -540,7 +540,7 @@ def test_turn_begins_once_although_its_callers_give_up_on_a_slow_disk(mesh, host
         await asyncio.sleep(1)
         function(*args)
 
-    monkeypatch.setattr("agent.jobs.host_turn.write_in_order", write_slowly)
+    monkeypatch.setattr("agent.jobs.turn_tracker.write_in_order", write_slowly)
     for other in mesh.hosts[1:]:  # without a quorum, no coordinator repeats the request
         mesh.complete(other.stop())
     job = mesh.start(RUN)

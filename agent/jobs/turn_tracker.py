@@ -1,0 +1,195 @@
+"""Stores and reports the progress of this host's turn in a job, including what the turn waits for."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+
+import msgspec
+
+from agent.chain.admin.admin_state import Job
+from agent.chain.journal.effects import record_effect
+from agent.context.node_context import NodeContext
+from agent.core.ops.job_args import SHORT_CHARS
+from agent.jobs.gate_conditions import NAMES_MAX, UnmetCondition, unmet_text
+from agent.jobs.health_gate import HealthGate
+from agent.jobs.image_jobs import Jobs
+from agent.jobs.job_state import (
+    REASON_CHARS,
+    SOURCES_MAX,
+    HostStep,
+    Progress,
+)
+from agent.jobs.patch_turn import packages_text
+from agent.jobs.turn_state import STATE_FILE, TurnFailed, TurnState
+from agent.process.event_log import wall_ms
+from agent.process.system.disk_threads import write_in_order
+from agent.process.system.small_files import sync_folder, write_file
+from discovery.identity import id_text
+from discovery.wording import some_names, span_text
+
+logger = logging.getLogger(__name__)
+
+POLL_S = 0.25
+"""Polling interval during the first REPORT_WAIT_S seconds of a wait."""
+SLOW_POLL_S = 1.0
+"""Polling interval for long waits."""
+BLOCKED_S = 3600.0
+"""Longest wait for package managers, shutdown inhibitors and running tasks to finish."""
+REPORT_WAIT_S = 10.0
+"""Interval at which a waiting host reports what it is waiting for."""
+
+
+class TurnTracker:
+    """Keeps the state of one attempt at a job in `folder`.
+
+    `publish(step)` sends progress to the other nodes. `jobs()` returns the listed jobs with their progress.
+    """
+
+    def __init__(
+        self,
+        context: NodeContext,
+        health: HealthGate,
+        folder: Path,
+        state: TurnState,
+        publish: Callable[[HostStep], Awaitable[None]],
+        jobs: Callable[[], Jobs],
+    ) -> None:
+        self._context = context
+        self._health = health
+        self.folder = folder
+        self.state = state
+        self._publish = publish
+        self.jobs = jobs
+
+    def latest(self) -> tuple[Job, Progress] | None:
+        """Returns this job with its progress; None if the job has been dropped from the job list."""
+        return self.jobs().get(self.state.job)
+
+    @property
+    def ended(self) -> bool:
+        return self.state.stage in ("done", "failed")
+
+    @property
+    def step(self) -> HostStep:
+        """This host's current progress report for the other nodes."""
+        state = self.state
+        now_ms = wall_ms()
+        return HostStep(
+            job=state.job,
+            host=id_text(self._context.id),
+            stage=state.stage,
+            result=state.result,
+            status=state.status,
+            reason=state.reason[:REASON_CHARS] if state.reason else None,
+            output=state.output if self.ended else None,
+            upgraded=len(state.packages) if self.ended else 0,
+            packages=packages_text(state.packages) if self.ended and state.packages else None,
+            restarted=len(state.restarted),
+            unread=[name[:SHORT_CHARS] for name in state.unread[:SOURCES_MAX] if self.ended],
+            images=state.images,
+            left_out=state.left_out,
+            attempt=state.attempt,
+            drained=state.drained,
+            rebooted=state.rebooted,
+            turn_ms=max(0, (state.waits_from_ms or now_ms) - (state.turn_from_ms or now_ms)),
+            waits=state.waits_from_ms is not None and not self.ended,
+            began_ms=state.began_ms,
+            at_ms=now_ms,
+        )
+
+    async def save(self) -> None:
+        """Stores the state durably: power may be lost at any time."""
+        await write_in_order(self._write, msgspec.json.encode(self.state))
+
+    def _write(self, state: bytes) -> None:
+        self.folder.mkdir(parents=True, mode=0o700, exist_ok=True)
+        write_file(self.folder / STATE_FILE, state, durable=True)
+        sync_folder(self.folder.parent)
+
+    async def report(self) -> None:
+        await self._publish(self.step)
+
+    async def report_activity(self, text: str | None) -> None:
+        """Publishes what this host is doing or waiting for, if the text has changed."""
+        if text != self.state.reason:
+            self.state.reason = text
+            await self.report()
+
+    def record(
+        self, job: Job, op: str, result: str | None, reason: str | None = None, **ending: object
+    ) -> None:
+        """Writes a change that the job makes to this host into the audit journal."""
+        if op == "run" and self.state.stage != "run":
+            return  # a download or a cleanup changes no service
+        command = str(job.args) if op == "run" else ""
+        record_effect(self._context.journal, op, self.state.job, job.by, result, reason, command, **ending)
+
+    @property
+    def is_cancelled(self) -> bool:
+        latest = self.latest()
+        if latest is None:
+            return False
+        job, _ = latest
+        return job.wanted == "cancelled"
+
+    def stop_if_cancelled(self) -> None:
+        """Raises TurnFailed if the job was cancelled before this host has changed anything."""
+        if self.state.stage == "begin" and self.is_cancelled:
+            raise TurnFailed("refused", "not started: the job was cancelled")
+
+    async def wait(self, find_unmet: Callable[[], Awaitable[list[UnmetCondition]]], timeout_s: float) -> None:
+        """Polls `find_unmet` until it returns nothing. After `timeout_s`, raises TurnFailed with the unmet
+        conditions."""
+        began = reported_at = time.monotonic()
+        while unmet := await find_unmet():
+            self.stop_if_cancelled()
+            now = time.monotonic()
+            if now - began >= timeout_s:
+                causes = await self._health.problems_elsewhere({condition.name for condition in unmet})
+                raise TurnFailed(
+                    "timed_out", "; ".join([f"{unmet_text(unmet)} after {timeout_s:g} s", *causes])
+                )
+            if now - reported_at >= REPORT_WAIT_S:
+                reported_at = now
+                await self.report_activity(unmet_text(unmet))
+            await asyncio.sleep(POLL_S if now - began < REPORT_WAIT_S else SLOW_POLL_S)
+        self.state.reason = None
+
+    async def wait_for_blockers(self, find: Callable[[], Awaitable[list[str]]], outcome: str) -> None:
+        """Polls `find` until it returns no blocking program. Raises TurnFailed, with `outcome` as the start of the
+        message, after BLOCKED_S or when the job is cancelled."""
+        state = self.state
+        # A restart of the agent doesn't extend the wait.
+        waited_ms = 0 if state.waits_from_ms is None else max(0, wall_ms() - state.waits_from_ms)
+        until = time.monotonic() + BLOCKED_S - waited_ms / 1000
+        while blockers := await find():
+            names = some_names(blockers, NAMES_MAX)
+            logger.debug("job %s waits for %s", state.job, names)
+            if self.is_cancelled:
+                raise TurnFailed("refused", f"{outcome}: the job was cancelled while it waited for {names}")
+            if time.monotonic() >= until:
+                raise TurnFailed("timed_out", f"{outcome}: waited {span_text(BLOCKED_S * 1000)} for {names}")
+            if state.waits_from_ms is None:
+                state.waits_from_ms = wall_ms()
+                await self.save()
+            await self.report_activity(f"waiting for {names}")
+            await asyncio.sleep(2 * SLOW_POLL_S)
+        await self._end_blocked_wait()
+
+    async def _end_blocked_wait(self) -> None:
+        """Reports that this host has stopped waiting for other programs, such as a package manager.
+
+        The wait is subtracted from the time that the host has spent on the job.
+        """
+        state = self.state
+        if state.turn_from_ms and state.waits_from_ms:
+            state.turn_from_ms += wall_ms() - state.waits_from_ms
+        if state.waits_from_ms is not None:
+            state.waits_from_ms = None
+            state.reason = None
+            await self.save()
+            await self.report()
