@@ -18,6 +18,7 @@ from agent.context.node_context import NodeContext
 from agent.core.lists.images import IMAGE_STATES, IMAGES, ListedImage
 from agent.core.lists.listing import Query, Report
 from agent.core.reading import READ_TIMEOUT_S, Reading
+from agent.core.restrictions import Effect, allows
 from agent.host.services.containers.container_units import running_engines
 from agent.host.services.containers.docker_api import DockerApi
 from agent.images import IMAGES_FOLDER, LAST_CHECK_KEY
@@ -150,6 +151,8 @@ class ImageWatch:
         images = [image for engine in readable for image in engine.value if image.origin == "registry"]
         if not images:
             return  # the check stays due, because an engine may still be starting
+        if not allows(self._context.settings.restriction, Effect.WRITE_FILES):
+            images = [msgspec.structs.replace(image, may_change_engine=False) for image in images]
         # Under a rate limit, a fixed order would leave the same tags unchecked every day.
         succeeded = {key for key, check in self._checks().items() if check.error is None}
         images.sort(key=lambda image: (image.tag_key in succeeded, random.random()))

@@ -121,6 +121,8 @@ async def _ask_podman(containers: Sequence[RunningImage], headers: Mapping[str, 
 
 async def _single_image_digest(container: RunningImage, headers: Mapping[str, str]) -> str:
     """Returns the digest of a tag without an index. Podman shows that only for a member of a local manifest list."""
+    if not container.may_change_engine:
+        raise RegistryError("a read-only host can't check a single-architecture tag with Podman")
     engine = container.engine
     tagged = container.reference.tagged
     name = f"localhost/qd-check-{hashlib.sha256(tagged.encode()).hexdigest()[:12]}"

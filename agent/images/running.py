@@ -39,6 +39,8 @@ class RunningImage(msgspec.Struct, frozen=True, kw_only=True):
     """The digests under which registries have served this image."""
     platform: str = ""
     """For example `linux/amd64`; empty if the engine has dropped the image."""
+    may_change_engine: bool = True
+    """False on a read-only host, where a check may only read from the engine."""
 
     @property
     def engine(self) -> DockerApi:

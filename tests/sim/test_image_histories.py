@@ -44,6 +44,7 @@ class Host:
             id=1,
             folder=SimpleNamespace(path=folder),
             journal=journal,
+            settings=SimpleNamespace(restriction=""),
             host_settings=SimpleNamespace(current=self.settings),
         )
         self.tasks = Tasks("images")

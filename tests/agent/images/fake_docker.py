@@ -40,6 +40,8 @@ class FakeDocker:
             if isinstance(tag, int):
                 return 200, {"Descriptor": {"digest": digest_of(tag)}}
             return tag[0], {"message": tag[1]}
+        if "/libpod/manifests/" in path:
+            return 200, {}  # Podman's response for a tag without an index
         if kind == "containers" and not name:
             return 200, list(self.containers.values())
         found = (self.images if kind == "images" else self.containers).get(name)

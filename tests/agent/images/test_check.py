@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 
 import pytest
+from msgspec.structs import replace
 
 from agent.host.services.containers.docker_api import DockerApi
 from agent.images.check import check_tags
@@ -72,3 +73,10 @@ def test_broken_login_file_is_named_only_if_access_is_denied(docker, tmp_path):
     public, private = check_tags(list_running(docker)).values()
     assert public.error is None
     assert "config.json is not a valid login file" in private.error
+
+
+def test_read_only_host_creates_no_manifest_list_in_podman(docker):
+    docker.run("app", "a.example/app")
+    (image,) = list_running(docker)
+    (check,) = check_tags([replace(image, is_podman=True, may_change_engine=False)]).values()
+    assert check.digest is None and "read-only host" in check.error
