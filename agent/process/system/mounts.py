@@ -117,7 +117,7 @@ def _is_sandbox_mount(mount: Mount, parent: Mount | None) -> bool:
         return False
     covered_folder = parent.root.rstrip("/") + mount.path.removeprefix(parent.path.rstrip("/"))
     if mount.root == covered_folder:
-        # With both mounts writable, this is an administrator's way to set options such as `nosuid`.
+        # With both mounts writable, this is the host's own mount, such as a nested btrfs subvolume.
         return mount.is_read_only or parent.is_read_only
     return mount.root.startswith(covered_folder + PRIVATE_TMP)
 

@@ -174,8 +174,6 @@ def test_missing_system_bus_is_a_gap_only_with_systemd(folder, monkeypatch, has_
 def test_probes_report_only_hidden_sources_that_the_host_has(folder, monkeypatch):
     monkeypatch.delenv("DOCKER_HOST")
     monkeypatch.setattr(access_probes, "PROC", folder / "proc")
-    monkeypatch.setattr(access_probes, "KMSG", folder / "kmsg")
-    monkeypatch.setattr(access_probes, "CONTAINER_MARKS", ())
     monkeypatch.setattr(journalctl, "JOURNAL_FOLDERS", (folder / "journal",))
     monkeypatch.setattr(user_units, "LINGER", folder / "linger")
 
@@ -188,16 +186,16 @@ def test_probes_report_only_hidden_sources_that_the_host_has(folder, monkeypatch
         return {gap.source for gap in watch.unread()} - {"systemd"}
 
     host = FakeHost(folder)
-    host.write({"proc/1/stat": "1 (init)", "kmsg": "", "journal/id/system.journal": ""})
+    host.write({"proc/1/stat": "1 (init)", "journal/id/system.journal": ""})
     host.write({"proc/7/comm": "dockerd", "proc/7/status": "Uid:\t0\nNSpid:\t7\t2\n"})  # in a guest
     assert denied() == set()
 
     host.write({"proc/8/comm": "conmon", "proc/8/status": "Uid:\t0\nNSpid:\t8\n", "linger/root": ""})
     host.write({"proc/9/comm": "dockerd", "proc/9/status": "Uid:\t1000\nNSpid:\t9\n"})
-    for name in ("proc/1", "kmsg", "journal/id"):
+    for name in ("proc/1", "journal/id"):
         (folder / name).chmod(0o700)
     assert "podman" not in denied(force=False), "an idle poll reads all processes"
-    assert denied() == {"podman", "containers", "systemd of root", "processes", "kernel log", "journal"}
+    assert denied() == {"podman", "containers", "systemd of root", "processes", "journal"}
     assert "podman" not in denied("podman", force=False)
 
 
@@ -208,16 +206,16 @@ def test_grants_for_the_container_never_name_its_shared_user(monkeypatch):
 
 
 @pytest.mark.parametrize(("flags", "sees_init"), [("rw", True), ("ro", True), ("rw", False)])
-def test_folder_that_fstab_binds_onto_itself_is_not_missing_after_an_upgrade(
+def test_subvolume_mounted_on_its_own_folder_is_not_missing_after_an_upgrade(
     folder, monkeypatch, flags, sees_init
 ):
     monkeypatch.setattr(missing_watch, "uptime_ms", lambda: 10**7)
-    table = f"{ROOT_MOUNT}2 1 8:1 /opt /opt {flags},nosuid - ext4 /dev/root rw\n"
+    table = f"{ROOT_MOUNT}2 1 8:1 /opt /opt {flags} - btrfs /dev/root rw\n"
     host = FakeHost(folder)
     host.write({"proc/self/mountinfo": table, "proc/1/mountinfo": table if sees_init else ""})
-    host.write({"etc/fstab": f"/opt /opt none bind,{flags},nosuid\n"})
+    host.write({"etc/fstab": f"/dev/root /opt btrfs subvol=opt,{flags}\n"})
     facts = Facts()
-    facts.set(missing_watch.FACT, {"/opt": KnownMount("/opt", "/dev/root", "ext4", boot_id())})
+    facts.set(missing_watch.FACT, {"/opt": KnownMount("/opt", "/dev/root", "btrfs", boot_id())})
     assert poll_disks(folder, facts) == ({}, {})
 
 
