@@ -31,6 +31,7 @@ PACKAGES = {
     "git": "git",
     "htop": "htop",
     "ip": "iproute2",
+    "journalctl": "systemd",
     "make": "make",
     "mkfs.btrfs": "btrfs-progs",
     "mkfs.ext4": "e2fsprogs",

@@ -14,8 +14,6 @@ from typing import NamedTuple
 
 from agent.core.lists.listing import UnreadSource
 from agent.core.ops.probe_result import PING_NEEDS_GRANT
-from agent.host.kernel_log import KMSG
-from agent.host.memory_kills import CONTAINER_MARKS
 from agent.host.services.containers.engine_sockets import engine_name, find_engines, other_users_note
 from agent.host.services.systemd.journalctl import is_journal_readable, journal_permission_message
 from agent.host.services.systemd.user_units import USER_SOURCE, lingering_users
@@ -45,9 +43,6 @@ def probe_access(known_sources: Collection[str], *, has_ping_checks: bool) -> Ac
         problems |= dict(_user_managers())
         problems["journal"] = "" if is_journal_readable(own=False) else journal_permission_message()
         problems["processes"] = _process_problem()
-        # In a system container, the kernel and its log belong to another host.
-        if not any(map(os.path.exists, CONTAINER_MARKS)):
-            problems["kernel log"] = _kernel_log_problem()
     if has_ping_checks and is_confined():
         problems["ping"] = _ping_problem()
 
@@ -111,17 +106,6 @@ def _process_problem() -> str:
         "/proc hides the processes of other users (hidepid); "
         "add the agent to the group in the mount option `gid=` of /proc"
     )
-
-
-def _kernel_log_problem() -> str:
-    try:
-        os.close(os.open(KMSG, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC))
-    except OSError:
-        return (
-            "I/O errors, and file systems that they stop, can go unnoticed, "
-            f"and out-of-memory kills name no process; {needs_root()}"
-        )
-    return ""
 
 
 def _ping_problem() -> str:

@@ -46,6 +46,8 @@ class DiskLines:
         """Devices whose file system the kernel has shut down or made read-only since the last mount."""
         self.failed_reads = Counter[str]()
         """Number of XFS metadata I/O errors since the last mount, by device. XFS keeps running after such errors."""
+        self.is_from_journal = False
+        """True if the messages come from the journal. Their numbers then can't be compared with those of /dev/kmsg."""
         self._errors: dict[str, list[DiskError]] = {}
 
     def errors_after(self, number: int) -> list[DiskError]:

@@ -1,6 +1,6 @@
 """Reads errors from the kernel log, such as out-of-memory kills and disk failures.
 
-On most hosts only root may read the log. Without permission, the log appears empty.
+On most hosts only root may read the log. A confined agent reads the journal's copy; for others it appears empty.
 """
 
 from __future__ import annotations
@@ -10,16 +10,22 @@ import os
 import re
 import time
 from collections import deque
+from collections.abc import Iterable
 from pathlib import Path
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
+from agent.core.lists.listing import UnreadSource
 from agent.host.disk_lines import DISK_KEYWORDS, DiskLines
-from agent.host.memory_kills import KillParser, MemoryKill
+from agent.host.memory_kills import CONTAINER_MARKS, KillParser, MemoryKill
 from agent.process.event_log import without_controls
 from agent.process.host_text import host_text
 from agent.process.host_time import host_time_ms
 from agent.process.masking import Source, mask
+from agent.process.privileges import is_confined, needs_root
 from discovery.error_log import log_and_ignore
+
+if TYPE_CHECKING:
+    from agent.host.kernel_journal import KernelJournal
 
 logger = logging.getLogger(__name__)
 
@@ -59,10 +65,41 @@ class KernelLog:
         self._disk_lines = DiskLines()
         self._kill_lines = KillParser()
         self._kills: deque[MemoryKill] = deque(maxlen=LINES_MAX)
+        # In a system container, the kernel and its log belong to another host.
+        self._is_denied = self._fd is None and not any(map(os.path.exists, CONTAINER_MARKS))
+        self._journal: KernelJournal | None = None
 
     @property
     def is_readable(self) -> bool:
-        return self._fd is not None
+        return self._fd is not None or self._disk_lines.is_from_journal
+
+    async def follow_journal(self) -> None:
+        """Reads the journal's copy of the log until cancelled. Returns at once unless the agent is confined."""
+        if self._is_denied and is_confined():
+            from agent.host.kernel_journal import KernelJournal  # late: most agents run as root
+
+            self._journal = self._journal or KernelJournal(self._add_from_journal)
+            await self._journal.run()
+
+    def _add_from_journal(self, records: Iterable[bytes]) -> None:
+        """Adds messages from the journal, given in the format of /dev/kmsg."""
+        self._disk_lines.is_from_journal = True
+        boot_ms = _boot_ms()
+        for record in records:
+            self._add_record(record, boot_ms)
+
+    def unread(self) -> list[UnreadSource]:
+        """Returns a monitoring gap if an agent without root can read neither the log nor the journal's copy."""
+        if not self._is_denied or (self._journal is not None and self._journal.is_following):
+            return []
+        if is_confined():
+            cause = "`journalctl --dmesg` shows the agent nothing"
+        elif os.geteuid() != 0:
+            cause = needs_root()
+        else:
+            return []
+        effect = "I/O errors, and file systems that they stop, can go unnoticed, and out-of-memory kills name no process"
+        return [UnreadSource("kernel log", f"{effect}; {cause}", is_absent=True)]
 
     def take_kills(self) -> list[MemoryKill]:
         """Returns and clears the OOM kills that `read` has collected."""
@@ -86,7 +123,7 @@ class KernelLog:
         return self._disk_lines
 
     def _read_records(self, limit: int) -> None:
-        boot_ms = round((time.time() - time.clock_gettime(time.CLOCK_MONOTONIC)) * 1000)
+        boot_ms = _boot_ms()
         for _ in range(limit):
             if self._fd is None:
                 return
@@ -131,6 +168,10 @@ class KernelLog:
         if self._fd is not None:
             os.close(self._fd)
             self._fd = None
+
+
+def _boot_ms() -> int:
+    return round((time.time() - time.clock_gettime(time.CLOCK_MONOTONIC)) * 1000)
 
 
 def parse_record(record: bytes, boot_ms: int) -> KernelLine | None:

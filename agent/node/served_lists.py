@@ -134,6 +134,7 @@ def _sources(handlers: NodeHandlers, history: AccessHistory) -> Sources:
         access,
         workload.disks,
         workload.hardware,
+        workload.kernel,
         workload.patches,
         workload.checks,
         handlers.changes.tracker,

@@ -82,6 +82,7 @@ class Workload(msgspec.Struct, frozen=True):
     host_services: HostServices
     failed_services: FailedServices
     host_failures: HostFailures
+    kernel: KernelLog
     ops: OpProcessor
     data: DataService
     last_copies: LastCopies
@@ -217,6 +218,7 @@ def make_workload(
         host_services,
         failed_services,
         host_failures,
+        kernel,
         ops,
         data,
         last_copies,

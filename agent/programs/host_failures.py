@@ -66,6 +66,7 @@ class HostFailures:
             self._tasks.spawn(self._events.record_shutdown(life))
             self._tasks.spawn(self._events.follow_boot(uptimes_ms))
             self._tasks.keep_running(self._watch_memory)
+            self._tasks.keep_running(self._kernel.follow_journal)
 
     async def close(self) -> None:
         await self._tasks.close()

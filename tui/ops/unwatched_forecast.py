@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-ALWAYS_UNWATCHED = ("the kernel log", "needed restarts", "disks and files in private folders")
+ALWAYS_UNWATCHED = ("needed restarts", "disks and files in private folders")
 MAYBE_UNWATCHED = "any containers, guests, user units, drives and storage pools"
 """Stands for the details if the host doesn't respond."""
 

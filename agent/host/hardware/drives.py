@@ -93,8 +93,12 @@ def read_drives(request: HardwareRequest, now_ms: int, deadline: float) -> Hardw
 def _denied_drive(disk: BlockDisk, known: Sequence[Drive], now_ms: int) -> Device:
     """Returns a drive that the agent can't query as `unknown`. A failing drive stays failing until it is replaced."""
     reason = f"its SMART data can't be read; {needs_root()}"
-    device = Device("drive", disk.name, "unknown", reason, model=disk.model or None, at_ms=now_ms)
-    failing = _still_failing(replace(device, serial=disk.serial or None), known)
+    # An alert identifies its drive by serial number and model, and sysfs truncates the model that smartctl reported.
+    model = next((each.model for each in known if each.serial == disk.serial), disk.model or None)
+    device = Device(
+        "drive", disk.name, "unknown", reason, model=model, serial=disk.serial or None, at_ms=now_ms
+    )
+    failing = _still_failing(device, known)
     return replace(failing or device, is_denied=True)
 
 

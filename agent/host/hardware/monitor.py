@@ -206,8 +206,9 @@ class HardwareMonitor:
         )
 
     def _new_errors(self) -> list[DiskError]:
-        boot, number = self._latest.log_read
-        return self._kernel().errors_after(number if boot == boot_id() else -1)
+        log_id, number = self._latest.log_read
+        lines = self._kernel()
+        return lines.errors_after(number if log_id == _log_id(lines) else -1)
 
     def _has_new_io_errors(self) -> bool:
         """Returns True if the hardware should be polled now, because the kernel has logged new disk I/O errors.
@@ -354,7 +355,8 @@ class HardwareMonitor:
                 if each.kind in hardware.late and (each.kind, each.name) not in reported
             ]
             # Store the position in the kernel log, so that no I/O error is counted twice.
-            log_read = (boot_id(), max(each.number for each in errors)) if errors else last.log_read
+            log_id = _log_id(self._kernel())
+            log_read = (log_id, max(each.number for each in errors)) if errors else last.log_read
             devices = with_repairs([*hardware.devices, *timed_out], last.devices, wall_ms())
             devices = with_since(devices, last.devices, wall_ms())
             hardware = self._without_ignored(replace(hardware, devices=devices, late=[], log_read=log_read))
@@ -378,6 +380,11 @@ class HardwareMonitor:
             logger.debug("%s devices are failing", len(names))
             self._summary = summary
             self._on_change(summary)
+
+
+def _log_id(lines: DiskLines) -> str:
+    """Identifies the numbering of the kernel's messages, which changes with a reboot or a conversion."""
+    return f"{boot_id()} journal" if lines.is_from_journal else boot_id()
 
 
 def with_repairs(devices: Sequence[Device], before: Sequence[Device], now_ms: int) -> list[Device]:

@@ -173,4 +173,4 @@ class Hardware(msgspec.Struct, frozen=True, omit_defaults=True):
     """The device kinds, other than drives, whose reading timed out."""
     past: Past = msgspec.field(default_factory=Past)
     log_read: tuple[str, int] = ("", -1)
-    """The (boot id, sequence number) of the last kernel log record that `past` includes."""
+    """The (id of the log, sequence number) of the last kernel log record that `past` includes."""

@@ -63,13 +63,13 @@ def load_records(file: Path) -> Iterator[Record]:
 
 
 def in_sandbox(record: Record) -> Record:
-    """Returns a record as the read-only agent's unit sees the host: no devices, kernel log or output of their tools."""
+    """Returns a record as the read-only agent's unit sees the host: no devices or output of their tools."""
     visible = {
         table: {name: text for name, text in record[table].items() if not name.startswith("dev/")}
         for table in ("files", "links")
     }
     visible["files"]["run/udev/control"] = ""
-    return record | visible | {"programs": {}, "log": []}
+    return record | visible | {"programs": {}, "is_from_journal": True}
 
 
 class RecordedHost:
@@ -92,8 +92,10 @@ class RecordedHost:
         """Returns the rows of `qd disks` and `qd hardware` by name. The agent starts anew, with what it has stored."""
         self._show(record)
         lines = DiskLines()
+        lines.is_from_journal = record.get("is_from_journal", False)
         for head, _, text in (each.partition(";") for each in record["log"]):
-            lines.add_line(int(head.split(",")[1]), self._began_ms + int(head.split(",")[2]) // 1000, text)
+            number, at_us = map(int, head.split(",")[1:3])
+            lines.add_line(at_us if lines.is_from_journal else number, self._began_ms + at_us // 1000, text)
         disks = disk_watch.DiskWatch(self._facts, (), str, lambda text: None, lambda: lines, self._root)
         hardware = monitor.HardwareMonitor(
             self._folder / "hardware.json", (), str, lambda text: None, self._root, kernel=lambda: lines

@@ -50,8 +50,6 @@ def test_verdicts(file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
 
 
 IN_SANDBOX = {
-    "ext4-stopped": (["", "", ""], None),  # only the kernel log shows it, which is a gap of its own
-    "drive-gives-errors": (["", ""], None),  # likewise
     "thin-pool-full": (["", "", "", ""], "my-vg/pool"),
     "zfs-loses-data": (["", ""], "tank"),
 }
