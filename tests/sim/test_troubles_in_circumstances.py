@@ -39,6 +39,14 @@ def mute_a_turn_for_ever(patch):
     patch.setattr(Muting, "is_planned", lambda self, node_id: node_id in self._planned_until)
 
 
+def mute_no_updated_service(patch):
+    patch.setattr(Muting, "is_in_image_job", lambda self, node_id, service: False)
+
+
+def mute_all_updated_services_after_a_failure(patch):
+    patch.setattr("agent.jobs.image_jobs._covered_services", lambda step: step.images.affected)
+
+
 def say_nothing_of_worse(patch):
     patch.setattr(Problem, "steps", property(lambda self: []))
 
@@ -78,6 +86,8 @@ def ring_for_a_unit_and_for_its_check(patch):
     [
         (let_a_lost_host_explain_everything, "agent stopped", "lost"),
         (mute_a_turn_for_ever, "hanging job", "lost"),
+        (mute_no_updated_service, "image job", "not muted"),
+        (mute_all_updated_services_after_a_failure, "failed image job", "lost"),
         (say_nothing_of_worse, "ack", "lost"),
         (believe_alerts_from_the_future, "wrong clock", "lost"),
         (take_no_answer_for_an_empty_list, "slow host", "not over"),

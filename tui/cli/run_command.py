@@ -62,8 +62,8 @@ def _report_command_error(error: QuarterdeckError, args: list[str], command: str
     from agent.core.restrictions import RESTRICTIONS  # late: `qd --help` doesn't need it
 
     status = status_of(error)
-    # A restriction has the exit status of a missing role, so scripts need its code to tell them apart.
-    code = error.code if isinstance(error, Refused) and error.code in RESTRICTIONS else None
+    # These refusals share their exit status with other errors, so scripts need the code to tell them apart.
+    code = error.code if isinstance(error, Refused) and error.code in (*RESTRICTIONS, "old_build") else None
     guess_message = _wrong_guess_message(args) if status == USAGE else None
     return _print_error(guess_message or text_of(error), status, command, code)
 

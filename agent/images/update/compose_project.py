@@ -122,9 +122,8 @@ class ComposeProject:
         if self._whole_config is not None:
             return self._whole_config
         if name not in self._service_configs:
-            self._service_configs[name] = self._read_config(
-                *_CONFIG, name
-            )  # enables only this service's profiles
+            # Naming the service enables only its own profiles.
+            self._service_configs[name] = self._read_config(*_CONFIG, name)
         return self._service_configs[name]
 
     @cached_property

@@ -63,8 +63,8 @@ class Mesh:
         self.meshes: dict[str, AlertMeshRow] = {}
         self.overdue: set[str] = set()
         self.turns: set[str] = set()
-        self.updated_services: set[tuple[str, str]] = set()
         """Hosts that have their turn in a job."""
+        self.updated_services: set[tuple[str, str]] = set()
         self.reasons: dict[int, str] = {}
         """Reasons of degraded nodes."""
         self.starts: dict[int, int] = {}

@@ -28,6 +28,7 @@ from agent.core.lists.listing import Listing, Query
 from agent.core.reading import Reading
 from agent.host.services.failing import FailingServices
 from agent.host.services.service import UNKNOWN_CRASH_REASON, Service, mark_stale, with_crash
+from agent.jobs.image_jobs import muted_services
 from agent.jobs.job_rows import MeshView, job_rows
 from agent.jobs.job_state import Progress, turns_of
 from agent.rpc.unwatched import source_rows
@@ -105,8 +106,9 @@ class FullAgent(Agent):
         self.wake(POLL_S)
 
     def _read_fleet(self, tracker: AlertTracker) -> None:
-        turns = turns_of([self.world.job] if self.world.job else [], self.now.ms)
-        tracker.muting.set_turns(turns.muted, self.now, turns.unmuted)
+        jobs = {"job": self.world.job} if self.world.job else {}
+        turns = turns_of(jobs.values(), self.now.ms)
+        tracker.muting.set_turns(turns.muted, self.now, turns.unmuted, muted_services(jobs, self.now.ms))
         tracker.has_wrong_clock = bool(self.host.clock_ms)
         if tracker.state is not self.world.admin:
             tracker.set_admin_state(self.world.admin)

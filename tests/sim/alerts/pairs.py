@@ -10,8 +10,8 @@ from dataclasses import dataclass
 import msgspec
 
 from agent.chain.admin.admin_state import Acked, Job
-from agent.core.ops.job_args import JobArgs
-from agent.jobs.job_state import TURN_MS, HostStep, Progress
+from agent.core.ops.job_args import ImageArgs, JobArgs
+from agent.jobs.job_state import TURN_MS, HostStep, ImageReport, Progress
 from agent.spec.builtin_alerts import active_rules
 from agent.spec.spec_file import AlertSpec
 from discovery.identity import id_text
@@ -33,7 +33,7 @@ BOUNDS_S = {
 TROUBLES = ("unit", "loop", "disk", "site", "systemd")
 CIRCUMSTANCES = (
     *("calm", "slow host", "another host dead", "only survivor", "wrong clock", "job", "hanging job", "ack"),
-    *("sender restarts", "sender changes", "host of 0.4.0", "agent stopped"),
+    *("sender restarts", "sender changes", "host of 0.4.0", "agent stopped", "image job", "failed image job"),
 )
 SUBJECTS = {"nginx.service": "unit", "shop": "loop", "/srv": "disk", "systemd": "systemd"}
 LAG_S = 150.0
@@ -68,6 +68,8 @@ class Pairs:
         self.world = FullWorld(rng, self.hosts, rules)
         self.world.apply_specs_at_random(random.Random(f"specs {seed}"))
         self.truths: list[Truth] = []
+        self.image_mutes_s: dict[str, float] = {}
+        """Time until which an image job mutes each kind of trouble."""
         self.notes: list[tuple[float, str]] = []
 
     def play(self) -> list[str]:
@@ -88,7 +90,13 @@ class Pairs:
             self._begin("no room")
             world.run(LASTS_S)
         self._repair()
-        return [*self._unnamed(), *self._false_ends(), *self._false_names(), *self._too_many()]
+        return [
+            *self._unnamed(),
+            *self._false_ends(),
+            *self._false_names(),
+            *self._too_many(),
+            *self._not_muted(),
+        ]
 
     def story(self) -> str:
         lines = [*self.notes, *((each.at_s, f"    {_line(each)}") for each in self.world.arrivals)]
@@ -128,6 +136,8 @@ class Pairs:
                         self._stop(host, "silent")
             case "job" | "hanging job":
                 self._begin_job(3000.0 if self.circumstance == "hanging job" else 0.0)
+            case "image job" | "failed image job":
+                self._begin_image_job()
         world.run(self.rng.choice((0, 3, 100)))
 
     def _begin_job(self, since_s: float) -> None:
@@ -146,6 +156,40 @@ class Pairs:
 
     muted_until_s = 0.0
 
+    def _begin_image_job(self) -> None:
+        """Begins to update the container `shop`, which mutes only that container and the host's checks."""
+        key = id_text(self.victim.id)
+        at_ms = self.world.now.ms
+        args = JobArgs(batches=[[key]], images=ImageArgs(["shop"]), until_ms=2**46)
+        images = ImageReport(services=["shop/app"], affected=["shop"])
+        step = HostStep(
+            job="job", host=key, stage="check", images=images, turn_ms=0, began_ms=at_ms, at_ms=at_ms
+        )
+        self.world.job = (Job(args=args, by="ops", signer=b"", at_ms=at_ms), Progress({key: step}))
+        self.image_mutes_s = dict.fromkeys(("loop", "site"), math.inf)
+        self._note(f"image job on {self.victim.name}")
+
+    def _end_image_job(self) -> None:
+        """Ends the turn. After a failure, the container stays muted only if `job failed` names the container."""
+        world = self.world
+        _, progress = world.job
+        (step,) = progress.steps.values()
+        reason = None
+        if self.circumstance == "failed image job":
+            reason = self.rng.choice(("shop crashing", "exit 1"))
+            progress.failed[step.host] = reason
+        progress.steps[step.host] = msgspec.structs.replace(
+            step, stage="failed" if reason else "done", reason=reason
+        )
+        self.image_mutes_s["site"] = world.now_s
+        if reason != "shop crashing":
+            self.image_mutes_s["loop"] = world.now_s
+        for truth in self.truths:
+            truth.due_s = self._due_s(truth.name[0], truth.from_s)
+        if reason:
+            self.truths.append(Truth(("turn", ""), world.now_s, world.now_s + BOUNDS_S["turn"]))
+        self._note(f"the image job ends: {reason or 'done'}")
+
     def _meanwhile(self) -> None:
         world = self.world
         sender = min((host for host in self.hosts if host.agent), key=lambda host: host.started_s)
@@ -163,6 +207,8 @@ class Pairs:
                 acks = dict.fromkeys(told, Acked(by="ops", at_ms=world.now.ms))
                 world.admin = msgspec.structs.replace(world.admin, acks=acks)
                 self._note("ack")
+            case "image job" | "failed image job":
+                self._end_image_job()
             case "job":
                 world.job, self.victim.is_drained, self.muted_until_s = None, False, world.now_s + 30
                 for truth in self.truths:
@@ -199,6 +245,8 @@ class Pairs:
         is_hidden |= what == "site" and "unit" in victim.wrong  # nothing answers 502 then
         if is_hidden or (what == "systemd" and victim.is_old):
             return math.inf
+        if what in self.image_mutes_s:
+            from_s = max(from_s, self.image_mutes_s[what] + 30)
         return max(from_s, self.muted_until_s) + BOUNDS_S[what] + 2 * SLOW_GAP_S * victim.is_slow
 
     def _repair(self) -> None:
@@ -265,6 +313,12 @@ class Pairs:
             )
             if each.word != "over" and not is_true and "lost contact" not in each.alert.title:
                 yield f"false: {_line(each)}"
+
+    def _not_muted(self) -> Iterator[str]:
+        """No message is about something that an image job mutes."""
+        for each in self.world.arrivals:
+            if each.at_s < self.image_mutes_s.get(_about(each)[0], -math.inf):
+                yield f"not muted: {_line(each)}"
 
     def _too_many(self) -> Iterator[str]:
         """A trouble has one message, and one for its end. A check whose unit can't be seen speaks for that."""

@@ -33,11 +33,13 @@ class JobRefused(Refused):
     """A job can't start, because some of its hosts can never do it. `by_host` has their refusals, by node id."""
 
     def __init__(self, hosts: Sequence[NodeRow], by_host: Mapping[str, Refused]) -> None:
-        first, *others = (host for host in hosts if host.id in by_host)
-        sentence = by_host[first.id].sentence
+        refused = [host for host in hosts if host.id in by_host]
+        first = by_host[refused[0].id]
+        others = [host.name for host in refused if by_host[host.id] is not first]
+        sentence = first.sentence
         if others:
-            sentence += f"; {some_names([host.name for host in others])} can't do this job either"
-        super().__init__(by_host[first.id].code, sentence)
+            sentence += f"; {some_names(others)} can't do this job either"
+        super().__init__(first.code, sentence)
         self.by_host = by_host
 
 
@@ -162,13 +164,14 @@ def _batches(job: JobOperation, hosts: Sequence[NodeRow], warnings: list[str]) -
 def _require_level(
     job: JobOperation, level: int, feature: str, hosts: Sequence[NodeRow], receiver: NodeRow | None
 ) -> None:
-    """Raises Refused `old_build` if a host, or the node that receives the job, is too old to read the job."""
+    """Raises JobRefused `old_build` if a host, or the node that receives the job, is too old to read the job."""
     if receiver is not None and not supports(receiver.data, level):
         old = [receiver.name]
     else:
         old = [host.name for host in hosts if not supports(host.data, level)]
     if old:
-        raise Refused("old_build", f"{job.verb}: {too_old(*old, to=feature)}")
+        refusal = Refused("old_build", f"{job.verb}: {too_old(*old, to=feature)}")
+        raise JobRefused(hosts, {host.id: refusal for host in hosts})
 
 
 def _settle_fields(
