@@ -64,6 +64,7 @@ async def launch(components: Components, stack: ComponentStack) -> None:
     await _begin_work(components, stack)
     resources.times.end_step("engine")
 
+    stack.add(workload.host_services)
     stack.add(components.workload.vitals)
     stack.add(resources.tasks)
     gossip.pool.start()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -11,13 +12,17 @@ import pytest
 from tests.agent.host.services.guests.proxmox.fake_node import FakeNode, Kernel
 from tests.fleet.alert_receiver import AlertReceiver
 from tests.fleet.harness import Fleet
+from tests.fleet.test_upgrade import released_agent, run_released_qd
 from tests.needs import needs
+from tests.stored.releases import code_of
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.fleet, needs(root=True)]
 
 SPEC = '[[alert]]\nname = "service failed"\nfor = "1s"\n'
 PROGRAM = '#!/bin/sh\necho "${0##*/} $*" >> /run/commands\n'
+TAKEOVER_S = 30
+"""Time in which another agent would take over an alert, and resolve or repeat it."""
 CONTAINER_ID = 1000 + os.getpid()
 """Unique, because all processes of this machine share the names of abstract sockets."""
 
@@ -91,6 +96,33 @@ def test_crash_notifies_once_and_a_requested_stop_does_not(fleet, node, tmp_path
         assert guests(fleet)["shop"]["state"] == "running"
         assert (len(receiver.of("shop")), receiver.of("resolver"), receiver.of("scratch")) == (1, [], [])
     assert commands(node) == [f"pct shutdown {CONTAINER_ID}", "qm start 100"]
+
+
+@pytest.mark.soak
+def test_crash_notifies_once_beside_an_agent_of_0_6_0(fleet, node, tmp_path):
+    code = code_of("0.6.0", tmp_path / "code")
+    new = fleet.agents["pve1"]
+    old = released_agent(fleet, "old", code).start()
+    fleet.converged([new, old])
+    with AlertReceiver() as receiver:
+        (tmp_path / "spec.toml").write_text(SPEC)
+        assert fleet.qd("contacts", "add", "phone", receiver.url).returncode == 0
+        assert fleet.qd("apply", str(tmp_path / "spec.toml"), "--yes").returncode == 0
+        node.kill(node.guests["100"])
+        print(receiver.wait("shop", timeout_s=120))  # DBG
+        print(run_released_qd(code, fleet, "status"), fleet.qd("alerts"))  # DBG
+        receiver.wait("shop", timeout_s=120)
+        assert "shop" in run_released_qd(code, fleet, "status").stdout
+
+        new.stop()
+        time.sleep(TAKEOVER_S)
+        new.start().wait("node.ready", 60)
+        time.sleep(TAKEOVER_S)
+        assert receiver.of("shop", "over") == []
+        node.start(node.guests["100"])
+        receiver.wait("shop", "over", timeout_s=180)
+        assert len(receiver.of("shop")) == 1
+    assert not old.of("node.defect")
 
 
 def test_guests_are_listed_and_stopped_and_keep_their_state_while_their_files_hang(fleet, node):

@@ -22,7 +22,8 @@ REQUESTED_STOPS = {
     "vm-off": "virsh destroy vm-off",
     "vm-save": "virsh managedsave vm-save",
 }
-CRASHING = ("ct-crash", "ct-unit", "vm-crash")
+CRASHING = ("ct-crash", "ct-listed", "ct-unit", "vm-crash", "vm-term")
+KEEP_LISTING = "systemd-run --unit listing sh -c 'while lxc-ls --fancy; do :; done >/dev/null'"
 ALL_RUNNING = dict.fromkeys([*REQUESTED_STOPS, *CRASHING], "running")
 
 
@@ -72,10 +73,15 @@ def test_crash_alerts_once_and_a_requested_stop_does_not(
 ) -> None:
     host.output("systemctl restart libvirtd && lxc-stop --reboot ct-crash")
     wait_for_states(operator, ALL_RUNNING)
-    host.output(" && ".join(REQUESTED_STOPS.values()))
-    host.output("kill -9 $(lxc-info -pH ct-unit)")
+    host.output(" && ".join([KEEP_LISTING, *REQUESTED_STOPS.values(), "systemctl stop listing"]))
+    host.output("kill -9 $(lxc-info -pH ct-unit) $(lxc-info -pH ct-listed)")
+    # The sender has exited by the time QEMU looks up its name.
+    pid = host.output("cat /run/libvirt/qemu/vm-term.pid").strip()
+    host.output(f"kill -STOP {pid} && sh -c 'kill {pid}' && kill -CONT {pid}")
     stopped = dict.fromkeys(REQUESTED_STOPS, "stopped")
-    wait_for_states(operator, ALL_RUNNING | stopped | {"ct-unit": "failed"})
+    wait_for_states(
+        operator, ALL_RUNNING | stopped | dict.fromkeys(["ct-listed", "ct-unit", "vm-term"], "failed")
+    )
 
     crash = "kill -9 $(lxc-info -pH ct-crash) $(cat /run/libvirt/qemu/vm-crash.pid)"
     host.output(f"systemctl stop quarterdeck && {crash} && systemctl start quarterdeck")
@@ -86,7 +92,10 @@ def test_crash_alerts_once_and_a_requested_stop_does_not(
     )
     assert states(operator) == stopped | dict.fromkeys(CRASHING, "failed")
     assert notifications(receivers).count("has failed") == len(CRASHING), notifications(receivers)
-    assert "a crash can't be told from a shutdown inside the guest" in notifications(receivers)
+    assert "a crash can't be told from a shutdown inside the guest or a requested stop" in notifications(
+        receivers
+    )
+    assert "SIGTERM from an unknown process" in notifications(receivers)
 
 
 def test_start_resolves_the_alerts_and_the_failures_stay_listed(
@@ -116,6 +125,24 @@ def test_stop_and_restart_also_work_on_paused_guests(operator: Operator, host: N
     wait_until(lambda: operator.sees("hv"), "the agent is back", 60)
     wait_for_states(operator, ALL_RUNNING)
     assert host.output("lxc-info -pH ct-off") != pid
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "lxc-stop -k ct-halt & lxc-stop -k ct-off & lxc-stop -k ct-crash & lxc-stop -k ct-listed & wait",
+        "lxc-autostart --shutdown",
+    ],
+)
+def test_stops_just_before_a_restart_of_the_agent_are_no_failures(
+    operator: Operator, host: NspawnHost, command: str
+) -> None:
+    host.output(f"{command}; kill -9 $(lxc-info -pH ct-unit); systemctl restart quarterdeck")
+    wait_until(lambda: operator.sees("hv"), "the agent is back", 60)
+    stopped = dict.fromkeys(["ct-halt", "ct-off", "ct-crash", "ct-listed"], "stopped")
+    wait_for_states(operator, ALL_RUNNING | stopped | {"ct-unit": "failed"})
+    host.output("lxc-autostart && systemctl restart lxc@ct-unit")
+    wait_for_states(operator, ALL_RUNNING)
 
 
 def test_failed_restart_of_a_container_is_a_failure(operator: Operator, host: NspawnHost) -> None:

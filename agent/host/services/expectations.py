@@ -55,6 +55,8 @@ class Observation(NamedTuple):
     """For `stranded`, `stopped` and `noted`: time since the service stopped."""
     stopped_us: int = 0
     """Monotonic time at which a `stranded`, `stopped` or `noted` unit stopped, or a guest `ended`, in microseconds."""
+    seen_running_s: float = 0
+    """For a `running` guest: the value to store as `TrackedService.seen_running_s`."""
 
 
 class Boot(NamedTuple):
@@ -89,6 +91,8 @@ class TrackedService(msgspec.Struct, frozen=True, omit_defaults=True):
 
     The stop isn't classified again, because the evidence for its cause disappears over time.
     """
+    seen_running_s: float = 0
+    """Time on CLOCK_BOOTTIME, early in a guest's latest run, at which the guest was seen running; otherwise 0."""
 
     @property
     def is_established(self) -> bool:
@@ -199,7 +203,9 @@ def _next_state(state: TrackedService | None, observed: Observation, boot: Boot)
     is_established = state is not None and state.is_established
     is_expected = is_established or observed.run_ms >= EXPECTED_AFTER_MS
     if observed.status == "running":
-        return TrackedService(boot.id, is_expected, ends_at_boot=observed.ends_at_boot)
+        return TrackedService(
+            boot.id, is_expected, ends_at_boot=observed.ends_at_boot, seen_running_s=observed.seen_running_s
+        )
     if state is None or observed.status == "released":
         return None
     if state.was_expected and state.boot != boot.id:

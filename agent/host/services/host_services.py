@@ -304,6 +304,9 @@ class HostServices:
         """Returns the guests that should be running but aren't, or that have a note."""
         return self._failing.evaluate(await self._guests.failed(force=force), time.monotonic(), ("guest",))
 
+    async def close(self) -> None:
+        await self._guests.close()
+
     def moved_guests(self) -> set[str]:
         """Returns the ids of the guests that have migrated to another host, as of the last reading."""
         return self._guests.moved()

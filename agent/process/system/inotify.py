@@ -20,6 +20,7 @@ MASK = MODIFIED | MOVED_FROM | MOVED_TO | CREATED | DELETED | MOVED
 """The events that are watched by default. The kernel always reports the removal of the watched folder."""
 ATTRIBUTES = 0x04
 """The event for a change of a file's owner, mode or timestamps."""
+ACCESSED = 0x01
 CLOSED_UNWRITTEN = 0x10
 OPENED = 0x20
 WATCH_REMOVED = 0x8000

@@ -16,6 +16,8 @@ StopCause = Literal["requested", "crashed", "unclear"]
 - `crashed`: crashed, was killed, or failed to start.
 - `unclear`: either crashed, or shut itself down without a request to the hypervisor.
 """
+MAYBE_REQUESTED = "a crash can't be told from a shutdown inside the guest or a requested stop"
+"""End of the reason for an `unclear` stop if a request would have left no evidence either."""
 REQUEST_VALID_S = 300.0
 """Time within which a guest must stop for an unconfirmed stop request to count as the cause."""
 

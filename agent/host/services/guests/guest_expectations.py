@@ -23,6 +23,10 @@ SETTLE_S = 8.0
 """Time for which an unexplained stop may be part of a reboot or deletion, or the hypervisor may still log its cause."""
 TRANSITION_MAX_S = 1800.0
 """Time for which a guest may be down because the host is starting or stopping all guests."""
+YOUNG_RUN_S = 15.0
+"""Age of a run up to which each sighting is stored. Later sightings aren't, so that an idle host writes nothing."""
+LOG_PRECISION_S = 2.0
+"""Time by which a hypervisor's log may date a stop too early."""
 LASTING_LOCK_HOURS = 6
 STOP_REASONS: Mapping[StopCause, str] = {
     "requested": "",
@@ -57,6 +61,9 @@ class ExpectedGuests:
         """Time since the boot at which each guest was first seen with autostart."""
         self._steady_ids: list[str] | None = None
         """Ids of the guests that start at boot, if all were running at the last update. Saves work on an idle host."""
+        self._evaluated_s = 0.0
+        self._seen_running: set[str] = set()
+        """Ids of the guests that start at boot and that this process has seen running."""
         self.commands: dict[str, str] = {}
         """Verb of each operator's command in progress, by guest id."""
 
@@ -91,8 +98,11 @@ class ExpectedGuests:
         autostarted = [guest for guest in guests if guest.autostart]
         running_ids = [guest.id for guest in autostarted if guest.state == "running" and not guest.busy]
         are_all_running = len(running_ids) == len(autostarted)
-        if are_all_running and running_ids == self._steady_ids:
+        has_new_run = any(_was_young(guest, self._evaluated_s) for guest in autostarted)
+        if are_all_running and running_ids == self._steady_ids and not has_new_run:
             return
+        self._evaluated_s = now.boottime_s
+        self._seen_running = {guest.id for guest in autostarted} & self._seen_running.union(running_ids)
         self._steady_ids = running_ids if are_all_running else None
 
         self._autostart_since_ms = {
@@ -135,8 +145,28 @@ class ExpectedGuests:
             return self._observe_stopped(guest, now, in_transition)
         if guest.busy or guest.state == "failed":  # a backup briefly starts a stopped VM
             return Observation("unknown")
+        seen_s = self._seen_running_s(guest, now)
+        if not seen_s or _was_young(guest, seen_s):
+            seen_s = now.boottime_s
         # A crash alerts after any uptime, and often looks like a clean exit. A guest is therefore expected at once.
-        return Observation("running", EXPECTED_AFTER_MS)
+        return Observation("running", EXPECTED_AFTER_MS, seen_running_s=seen_s)
+
+    def _seen_running_s(self, guest: Guest, now: Moment) -> float:
+        """Returns the stored time at which a guest was seen running during this boot, or 0."""
+        tracked = self._expectations.remembered(self._source).get(guest.id)
+        return tracked.seen_running_s if tracked is not None and tracked.boot == now.boot.id else 0
+
+    def _latest_stop(self, guest: Guest, now: Moment) -> Stop:
+        """Returns a guest's stop, but not a request after which an earlier agent process saw the guest running.
+
+        A hypervisor doesn't log every start, and a backend knows only the runs that it has seen itself.
+        """
+        stop = guest.stop or Stop("unclear")
+        seen_s = self._seen_running_s(guest, now)
+        if stop.cause != "requested" or stop.at_ms is None or not seen_s or guest.id in self._seen_running:
+            return stop
+        requested_s = now.boottime_s - (now.wall_ms - stop.at_ms) / 1000
+        return Stop("unclear") if requested_s < seen_s - LOG_PRECISION_S else stop
 
     def _observe_stopped(self, guest: Guest, now: Moment, in_transition: bool) -> Observation:
         tracked = self._expectations.remembered(self._source).get(guest.id)
@@ -150,7 +180,7 @@ class ExpectedGuests:
         if guest.busy or command is not None or (in_transition and down_s < TRANSITION_MAX_S):
             return Observation("unknown")
 
-        stop = guest.stop or Stop("unclear")
+        stop = self._latest_stop(guest, now)
         stopped_in_this_boot = stop.at_ms is not None and now.after_boot_us(stop.at_ms) > 0
         if tracked.boot != now.boot.id and not stopped_in_this_boot:
             return Observation("pending", reason=guest.reason)
@@ -217,6 +247,11 @@ class ExpectedGuests:
         else:
             since_s = self._down_since_s.get(guest.id) if self.may_have_problem(guest) else None
         return None if since_s is None else max(0, round((now.boottime_s - since_s) * 1000))
+
+
+def _was_young(guest: Guest, at_s: float) -> bool:
+    """Returns True if a guest's current run had only just begun, or not yet, at a time on CLOCK_BOOTTIME."""
+    return guest.started_s is not None and at_s < guest.started_s + YOUNG_RUN_S
 
 
 def _predates_failure(stop: Stop, tracked: TrackedService, now: Moment) -> bool:

@@ -101,6 +101,9 @@ class Guests:
     async def _refresh(self) -> None:
         await asyncio.gather(*(watch.refresh() for watch in self._watches.values()))
 
+    async def close(self) -> None:
+        await asyncio.gather(*(watch.close() for watch in self._watches.values()))
+
     def unread(self) -> list[UnreadSource]:
         return [each for watch in self._watches.values() for each in watch.unread()]
 

@@ -52,6 +52,13 @@ class HypervisorWatch:
         """Ids of the guests that have migrated to another host."""
         self._folder = root / kind.folder
         self._read_at = current_moment()
+        self._is_closing = False
+
+    async def close(self) -> None:
+        """Reads the guests a last time, because the evidence of a stop request may exist only in this process."""
+        self._is_closing = True
+        if self.expected.has_tracked_guests and not self.reading.unread():
+            await self.refresh()
 
     async def refresh(self) -> None:
         await self.reading.refresh(self._read, LIST_TIMEOUT_S)
@@ -78,6 +85,8 @@ class HypervisorWatch:
         guests = [guest for guest in listed if not guest.moved_to]
         needs_decision = any(self.expected.is_undecided(guest) and not guest.busy for guest in guests)
         in_transition = needs_decision and await _is_host_in_transition(self.kind.boot_unit)
+        if in_transition is None:  # a shutdown of the host stops both D-Bus and the agent
+            in_transition = self._is_closing
         self._read_at = current_moment()
         self.expected.update(guests, self._read_at, in_transition=in_transition)
         self.moved = {guest.id for guest in listed if guest.moved_to}
@@ -114,15 +123,15 @@ class HypervisorWatch:
         return was_stopped or bool(guest.busy) or self.expected.is_tracked(guest)
 
 
-async def _is_host_in_transition(boot_unit: str) -> bool:
-    """Returns True if the host is shutting down, or if `boot_unit` is starting or stopping the guests."""
+async def _is_host_in_transition(boot_unit: str) -> bool | None:
+    """Returns True if the host is shutting down, or if `boot_unit` is starting or stopping the guests; None if unknown."""
     bus = await find_bus(own=False)
     if bus is None:
-        return False
+        return None
     try:
         async with open_systemd(bus) as manager:
             is_stopping = await manager.get(ROOT, MANAGER, "SystemState") == "stopping"
             return is_stopping or boot_unit in await manager.jobs()
     except (Refused, Unreachable) as error:
         logger.debug("can't read systemd's state: %s", type(error).__name__)
-        return False
+        return None

@@ -2,19 +2,24 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
+from collections import deque
+from collections.abc import Container
 from datetime import UTC, datetime
 from pathlib import Path
 
 import msgspec
 
-from agent.host.services.guests.guest import Guest, GuestState, GuestType, Stop
+from agent.host.services.guests.guest import MAYBE_REQUESTED, Guest, GuestState, GuestType, Stop
 from agent.host.services.guests.guest_files import ParsedFiles, list_folder, process_started_s
 from agent.host.services.service import signal_text
 from agent.process.host_text import host_text
 from discovery.errors import Unreachable
 
 DRIVERS: dict[GuestType, str] = {"vm": "qemu", "container": "lxc"}
+DAEMONS = ("libvirtd", "virtqemud")
+DAEMON_PIDS_MAX = 4
 LOG_TAIL_BYTES = 32_768
 MIGRATED = "migrated to another host"
 _STOPS = {
@@ -29,6 +34,7 @@ _STOPS = {
     "daemon": Stop("crashed", reason="libvirt could not reconnect to it"),
 }
 """Meaning of each reason that libvirt logs when a guest stops."""
+_CONTAINER_STOP = Stop("unclear", reason=f"stopped, and libvirt doesn't record why: {MAYBE_REQUESTED}")
 _PAUSE_ERRORS = {
     "ioerror": "paused after an I/O error; its storage may be full",
     "watchdog": "paused by its watchdog",
@@ -41,7 +47,7 @@ _PAUSE_OPERATIONS = ("migration", "post-copy", "save", "dump", "snapshot", "shut
 _STATUS = re.compile(r"<domstatus\s([^>]*)>")
 _ATTRIBUTE = re.compile(r"""(\w+)=["']([^"']*)""")
 _LOG_EVENT = re.compile(r"(\d{4}-\d\d-\d\d [\d:.]+)\S*: (?:starting up|shutting down, reason=([\w -]+))")
-_SIGNAL = re.compile(r"terminating on signal (\d{1,2}) from pid \d+ \(([^<)\n][^)\n]*)\)")
+_SIGNAL = re.compile(r"terminating on signal (\d{1,2})(?: from pid (\d+)(?: \(([^<)\n][^)\n]*)\))?)?")
 
 
 class _Status(msgspec.Struct, frozen=True):
@@ -60,9 +66,13 @@ class Libvirt:
     def __init__(self, root: Path) -> None:
         self._root = str(root).rstrip("/")
         self._statuses = ParsedFiles(_parse_status)
-        self._logs = ParsedFiles(last_stop, LOG_TAIL_BYTES)
+        self._pid_files = ParsedFiles(str.strip)
+        self._daemon_pids: deque[str] = deque(maxlen=DAEMON_PIDS_MAX)
+        """Recent pids of libvirt's daemon, which exits when it is idle."""
+        self._logs = ParsedFiles(lambda log: last_stop(log, self._daemon_pids), LOG_TAIL_BYTES)
 
     def read(self) -> list[Guest]:
+        self._read_daemon_pids()
         guests = []
         for guest_type, driver in DRIVERS.items():
             defined = _guest_names(f"{self._root}/etc/libvirt/{driver}")
@@ -73,6 +83,13 @@ class Libvirt:
         self._statuses.prune()
         self._logs.prune()
         return guests
+
+    def _read_daemon_pids(self) -> None:
+        for daemon in DAEMONS:
+            with contextlib.suppress(PermissionError):
+                pid = self._pid_files.get(f"{self._root}/run/{daemon}.pid")
+                if pid and pid not in self._daemon_pids:
+                    self._daemon_pids.append(pid)
 
     def _read_guest(self, name: str, guest_type: GuestType, *, autostart: bool) -> Guest:
         guest = Guest(
@@ -89,8 +106,8 @@ class Libvirt:
                 guest, state=state, reason=reason, busy=busy, pid=status.pid, started_s=started_s
             )
 
-        if guest_type == "container":  # this driver doesn't log why a guest stopped
-            return msgspec.structs.replace(guest, stop=Stop("requested"))
+        if guest_type == "container":
+            return msgspec.structs.replace(guest, stop=_CONTAINER_STOP)
         log = f"{self._root}/var/log/libvirt/qemu/{name}.log"
         # virtlogd rotates a log to `.0`, and logrotate to `.1`.
         stop = self._logs.get(log) or self._logs.get(f"{log}.0") or self._logs.get(f"{log}.1")
@@ -132,7 +149,7 @@ def _active_state(status: _Status) -> tuple[GuestState, str]:
     return "running", ""
 
 
-def last_stop(log: str) -> Stop | None:
+def last_stop(log: str, daemon_pids: Container[str] = ()) -> Stop | None:
     """Returns how the latest run in a guest's log ended; None if the log has no run."""
     events = list(_LOG_EVENT.finditer(log))
     if not events:
@@ -145,10 +162,22 @@ def last_stop(log: str) -> Stop | None:
     # QEMU also exits cleanly on a signal from another program, such as earlyoom.
     run_start = events[-2].end() if len(events) > 1 else 0
     signal = _SIGNAL.search(log, run_start)
-    if reason == "shutdown" and signal is not None and "virt" not in signal[2]:
-        stop = Stop("crashed", reason=f"killed by {signal_text(int(signal[1]))} from {signal[2]}")
+    if reason.strip() == "shutdown" and signal is not None:
+        stop = _stop_by_signal(signal, daemon_pids) or stop
     try:
         at_s = datetime.fromisoformat(time_text).replace(tzinfo=UTC).timestamp()
     except ValueError:
         return stop
     return msgspec.structs.replace(stop, at_ms=round(at_s * 1000))
+
+
+def _stop_by_signal(signal: re.Match[str], daemon_pids: Container[str]) -> Stop | None:
+    """Returns the stop for a signal that QEMU has logged; None if libvirt sent the signal to complete a shutdown."""
+    number, pid, program = signal.groups("")
+    if pid in daemon_pids or any(daemon in program for daemon in DAEMONS):
+        return None
+    name = signal_text(int(number))
+    if program:
+        return Stop("crashed", reason=f"killed by {name} from {program}")
+    # QEMU can't name a sender that has exited, or that SELinux hides. That may be a daemon that the agent never saw.
+    return Stop("unclear", reason=f"ended by {name} from an unknown process: {MAYBE_REQUESTED}")

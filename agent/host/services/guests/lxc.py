@@ -9,7 +9,7 @@ from pathlib import Path
 
 import msgspec
 
-from agent.host.services.guests.guest import REQUEST_VALID_S, Guest, Stop
+from agent.host.services.guests.guest import MAYBE_REQUESTED, REQUEST_VALID_S, Guest, Stop
 from agent.host.services.guests.guest_files import (
     ParsedFiles,
     list_folder,
@@ -24,6 +24,7 @@ from agent.process.host_text import host_text
 DEFAULT_PATH = "/var/lib/lxc"
 INIT_SEARCHES_MAX = 5
 """Number of process scans after which the init of a container with a custom cgroup stays unknown."""
+_UNOBSERVED_STOP = Stop("unclear", reason=f"stopped while the agent wasn't watching: {MAYBE_REQUESTED}")
 _SETTING = re.compile(r"""^[ \t]*lxc\.([\w.]+)[ \t]*=[ \t]*["']?([^"'\r\n]*)""", re.MULTILINE)
 _MONITOR_TITLE = re.compile(r"\[lxc monitor\] (/.*) ([^ \0]+)")
 
@@ -70,11 +71,12 @@ class Lxc:
         # A request precedes its stop, so the requests must be read after the states.
         running = {self._root + folder for folder in running_lxc_folders(self._root_path)} & configs.keys()
         self._requests.watch(configs.keys())
-        self._requests.poll(self._runs.keys())
+        previously_running = set(self._runs)
+        self._requests.poll(previously_running)
         self._update_runs(running)
         self._find_inits(lxc_path)
         for folder in configs.keys() - running:
-            if self._requests.take(folder):
+            if self._requests.take(folder, was_running=folder in previously_running):
                 self._stops[folder] = Stop("requested", wall_ms(), "stopped through LXC")
         for folder in self._requests.take_failed_starts(running):
             self._stops[folder] = Stop(
@@ -158,7 +160,7 @@ class Lxc:
             state="stopped",
             autostart=config.autostart or unit in self._enabled_units,
             start_delay_ms=config.start_delay_ms,
-            stop=self._stops.get(folder),
+            stop=None if folder in self._runs else self._stops.get(folder, _UNOBSERVED_STOP),
             unit=unit,
         )
         run = self._runs.get(folder)

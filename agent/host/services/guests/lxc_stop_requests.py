@@ -1,20 +1,28 @@
 """Detects that one of LXC's commands was asked to stop a container, or has failed to start one.
 
-LXC records nothing about a stop, and `lxc-stop --kill` gives the same exit status as a crash. But each command opens the
-configuration of the containers that it acts on, and inotify reports that right after the opening of the command itself.
-The creation and removal of each container's cgroup are in the same queue, and show which run a request belongs to.
+LXC records nothing about a stop, and `lxc-stop --kill` gives the same exit status as a crash. But one inotify queue
+shows, in order, when a command starts and exits, which configurations are opened, and when each container's cgroup is
+created and removed. The events name no process, and programs such as `lxc-ls` open configurations too. Each `lxc-stop`
+therefore explains only one stop: normally the last one before its exit, because the command waits for its container.
 """
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import os
 import re
 import time
+from collections import Counter
 from collections.abc import Set
 
+import msgspec
+
 from agent.host.services.guests.guest import REQUEST_VALID_S
+from agent.host.services.guests.guest_files import list_folder
+from agent.host.services.process_table import read_text
 from agent.process.system.inotify import (
+    ACCESSED,
     CLOSED_UNWRITTEN,
     CREATED,
     DELETED,
@@ -28,32 +36,66 @@ logger = logging.getLogger(__name__)
 
 AUTOSTART = "lxc-autostart"
 START = "lxc-start"
-COMMANDS = ("lxc-stop", "lxc-destroy", AUTOSTART, START)
+STOPS = ("lxc-stop", "lxc-destroy")
+COMMANDS = (*STOPS, AUTOSTART, START)
+PROGRAM_EVENTS = OPENED | ACCESSED | CLOSED_UNWRITTEN
+"""inotify merges equal events that follow each other. The reads keep the starts of parallel commands apart."""
 START_TIMEOUT_S = 5.0
 """Time within which `lxc-start` opens the command socket, which makes its container count as running."""
+AMBIGUOUS_VALID_S = 30.0
+"""Validity of a request whose command didn't wait for the stop, if another program has obscured its container."""
 PAYLOAD_PREFIX = "lxc.payload."
 CGROUPS = "cgroups"
 """Name of the watch on the folders in which LXC creates its cgroups."""
+
+
+class _Request(msgspec.Struct, frozen=True):
+    """Request that explains the stop of one of `folders`, until a monotonic time."""
+
+    folders: Set[str]
+    until_s: float
+
+
+class _StopCommands(msgspec.Struct):
+    """Runs of `lxc-stop` and `lxc-destroy` that overlap in time."""
+
+    started: int = 0
+    running: int = 0
+    opened: set[str] = set()
+    """Containers whose configuration any program has opened meanwhile."""
+    candidates: set[str] = set()
+    """Those of `opened` that hadn't ended before, and that no command accounts for yet."""
+    ended: list[str] = []
+    """Candidates that have ended since the last exit of a command, in order."""
+    ended_before_exit: list[str] = []
+
+    @property
+    def is_ambiguous(self) -> bool:
+        return len(self.opened) > self.started
 
 
 class StopRequests:
     """Tracks the recent stop requests by the container's folder. All methods may block."""
 
     def __init__(self, root: str) -> None:
+        self._root = root
         self._programs = [
             f"{root}/{folder}/{name}" for folder in ("usr/bin", "usr/local/bin") for name in COMMANDS
         ]
         self._cgroup_folders = [f"{root}/sys/fs/cgroup", f"{root}/sys/fs/cgroup/freezer"]  # v2 and v1
-        self._watcher = FileWatcher(OPENED | CLOSED_UNWRITTEN)
+        self._watcher = FileWatcher(OPENED)
         self._watched: set[str] = set()
         self._ended: set[str] = set()
         """Containers whose cgroup was removed. `lxc@.service` runs `lxc-stop` even after a crash."""
-        self._starting: list[str] = []
-        """Commands that had started at the previous poll, but hadn't opened a configuration yet."""
+        self._stops = _StopCommands()
+        self._requests: list[_Request] = []
+        self._bulk_candidates: set[str] = set()
+        """Containers that `lxc-autostart` may be stopping. It opens all configurations, whatever it does."""
+        self._is_bulk_running = False
+        self._start_candidates: set[str] | None = None
+        """Containers whose configuration was opened since `lxc-start` began; None if no start is being followed."""
         self._starts: dict[str, float] = {}
         """Monotonic time of each start whose container hasn't been seen running."""
-        self._requests: dict[str, tuple[str, float]] = {}
-        """The command and the monotonic time of each request."""
 
     def watch(self, folders: Set[str]) -> None:
         """Watches the folders of all containers. Raises Unreachable if that fails."""
@@ -68,52 +110,111 @@ class StopRequests:
 
     def poll(self, running: Set[str]) -> None:
         """Collects the requests since the previous poll, at which the containers in `running` were running."""
-        now_s = time.monotonic()
-        self._read_events(running, now_s)
-        self._requests = {
-            folder: (command, at_s)
-            for folder, (command, at_s) in self._requests.items()
-            if now_s - at_s < REQUEST_VALID_S
-        }
+        self._requests = [request for request in self._requests if time.monotonic() < request.until_s]
+        if not self._is_bulk_running:
+            self._bulk_candidates = set()
+        self._read_events(running)
+        if self._stops.running or self._bulk_candidates:
+            self._check_processes(running)
+        if self._start_candidates:
+            self._attribute_start()
 
         # An upgrade replaces the programs, so their watches are renewed at each poll.
         for program in self._programs:
             # A link to a multi-call program would make `lxc-ls` look like a stop request.
             if not os.path.islink(program):  # noqa: PTH114
-                self._watcher.watch([program], program.rpartition("/")[2])
+                self._watcher.watch([program], program.rpartition("/")[2], PROGRAM_EVENTS)
 
-    def _read_events(self, running: Set[str], now_s: float) -> None:
-        commands = self._starting
-        self._starting = []
+    def _check_processes(self, running: Set[str]) -> None:
+        """Finds out which commands still run, because inotify reports simultaneous exits as one."""
+        processes = _count_programs(self._root)
+        self._is_bulk_running = AUTOSTART in processes
+        if self._read_events(running):
+            return  # the counts are outdated
+        for _ in range(self._stops.running - sum(processes[name] for name in STOPS)):
+            self._attribute_stop()
+
+    def _read_events(self, running: Set[str]) -> bool:
+        """Processes the queued events. Returns True if a stop command has started or exited."""
+        has_stop_event = False
         for name, mask, entry in self._watcher.events():
+            has_stop_event |= name in STOPS
             if mask & WATCH_REMOVED:
                 self._watched.discard(name)
             elif name == CGROUPS:
                 self._record_cgroup(entry, is_created=bool(mask & CREATED))
             elif name in COMMANDS and mask & OPENED:
-                commands.append(name)
-                self._starting.append(name)
-            elif name in commands:  # the command has exited
-                commands.remove(name)
-                self._starting = []
-            elif commands and entry == "config" and mask & OPENED:
-                self._starting = []
-                # `lxc-start` stays open as its container's monitor.
-                command = commands.pop() if commands[-1] == START else commands[-1]
-                self._record_command(command, name, now_s, was_running=name in running)
-            if mask & CREATED and entry.startswith(PAYLOAD_PREFIX) and AUTOSTART in commands:
-                # `lxc-autostart` stays open as the monitor of the container that it has started.
-                commands.remove(AUTOSTART)
+                self._record_command(name, running)
+            elif name in COMMANDS and mask & CLOSED_UNWRITTEN:
+                self._record_exit(name)
+            elif entry == "config":
+                self._record_opened_config(name)
+        return has_stop_event
 
-    def _record_command(self, command: str, folder: str, now_s: float, *, was_running: bool) -> None:
-        logger.debug("%s was run for %s", command, folder)
-        may_be_autostart = command == AUTOSTART and not was_running
+    def _record_command(self, command: str, running: Set[str]) -> None:
+        if (
+            self._start_candidates
+        ):  # a successful `lxc-start` never exits, but becomes its container's monitor
+            self._attribute_start()
         if command == START:
-            self._requests.pop(folder, None)
-            self._starts[folder] = now_s
-        elif folder not in self._ended and not may_be_autostart:
-            self._starts.pop(folder, None)
-            self._requests[folder] = command, now_s
+            self._start_candidates = set()
+        elif command == AUTOSTART:
+            self._bulk_candidates = {*running, *self._starts} - self._ended
+            self._is_bulk_running = True
+        else:
+            if not self._stops.running:
+                self._stops = _StopCommands()
+            self._stops.started += 1
+            self._stops.running += 1
+
+    def _record_opened_config(self, folder: str) -> None:
+        if self._start_candidates is not None:
+            self._start_candidates.add(folder)
+        if self._stops.running:
+            self._stops.opened.add(folder)
+            if folder not in self._ended:
+                self._stops.candidates.add(folder)
+
+    def _record_exit(self, command: str) -> None:
+        if command == START:
+            self._attribute_start()
+        elif command == AUTOSTART:
+            for folder in self._bulk_candidates & self._ended:
+                self._add_request({folder})
+            self._bulk_candidates -= self._ended
+        else:
+            self._stops.ended_before_exit += self._stops.ended
+            self._stops.ended = []
+            self._attribute_stop()
+
+    def _attribute_stop(self) -> None:
+        """Records the request of one stop command that has exited."""
+        stops = self._stops
+        stops.running = max(0, stops.running - 1)
+        if stops.ended_before_exit:
+            folder = stops.ended_before_exit.pop()
+            stops.candidates.discard(folder)
+            if folder in self._ended:  # otherwise, the command has rebooted the container
+                self._add_request({folder})
+        elif stops.candidates:  # the command didn't wait, or the container has a custom cgroup
+            valid_s = AMBIGUOUS_VALID_S if stops.is_ambiguous else REQUEST_VALID_S
+            self._add_request(set(stops.candidates), valid_s)
+
+    def _add_request(self, folders: Set[str], valid_s: float = REQUEST_VALID_S) -> None:
+        logger.debug("a stop was requested for one of %s", sorted(folders))
+        self._requests.append(_Request(folders, time.monotonic() + valid_s))
+
+    def _attribute_start(self) -> None:
+        """Records the start by an `lxc-start` that has created no cgroup, if its container can be identified."""
+        folders = self._start_candidates or set()
+        self._start_candidates = None
+        if len(folders) > 1:  # a container that was just stopped is probably being restarted
+            folders = {folder for folder in folders if self._requests_for(folder)}
+        if len(folders) == 1:
+            (folder,) = folders
+            logger.debug("a start was requested for %s", folder)
+            self._drop_requests(folder)
+            self._starts[folder] = time.monotonic()
 
     def _record_cgroup(self, cgroup: str, *, is_created: bool) -> None:
         """Records the start or end of a container. Ignores other cgroups."""
@@ -123,15 +224,23 @@ class StopRequests:
         if folder is None:
             return
         if not is_created:
+            if folder in self._stops.candidates and folder not in self._ended:
+                self._stops.ended.append(folder)
             self._ended.add(folder)
             return
         self._ended.discard(folder)
-        # The start outdates the container's request, and shows that `lxc-autostart` wasn't stopping containers.
-        self._requests = {
-            other: (command, at_s)
-            for other, (command, at_s) in self._requests.items()
-            if other != folder and command != AUTOSTART
-        }
+        self._stops.candidates.discard(folder)
+        self._drop_requests(folder)
+        self._bulk_candidates = set()  # `lxc-autostart` isn't stopping containers
+        if self._start_candidates is not None:
+            self._start_candidates = {folder}
+            self._attribute_start()
+
+    def _requests_for(self, folder: str) -> list[_Request]:
+        return [request for request in self._requests if folder in request.folders]
+
+    def _drop_requests(self, folder: str) -> None:
+        self._requests = [request for request in self._requests if folder not in request.folders]
 
     def take_failed_starts(self, running: Set[str]) -> set[str]:
         """Returns the containers that were started since an earlier call, but haven't been seen running."""
@@ -141,6 +250,35 @@ class StopRequests:
         }
         return pending.keys() - self._starts.keys()
 
-    def take(self, folder: str) -> bool:
-        """Removes the stop request for a container. Returns True if there was one."""
-        return self._requests.pop(folder, None) is not None
+    def take(self, folder: str, *, was_running: bool) -> bool:
+        """Returns True if a request explains why a container is down, and uses that request up.
+
+        A request with several candidates counts only for a container that `was_running` at the previous poll.
+        """
+        request = min(self._requests_for(folder), key=lambda each: len(each.folders), default=None)
+        if request is not None and (was_running or len(request.folders) == 1):
+            self._requests.remove(request)
+        elif not self._is_being_stopped(folder):
+            return False
+        self._starts.pop(folder, None)
+        return True
+
+    def _is_being_stopped(self, folder: str) -> bool:
+        """Returns True if a command that has left no request yet accounts for a stopped container."""
+        has_custom_cgroup = folder not in self._ended
+        if folder in self._bulk_candidates and (self._is_bulk_running or has_custom_cgroup):
+            return True
+        stops = self._stops
+        return stops.running > 0 and not stops.is_ambiguous and folder in stops.candidates
+
+
+def _count_programs(root: str) -> Counter[str]:
+    """Counts the processes by the name of their program. A container's monitor has a title instead."""
+    programs: Counter[str] = Counter()
+    for pid in filter(str.isdecimal, list_folder(f"{root}/proc")):
+        with contextlib.suppress(OSError):
+            # Reading the command line of an arbitrary process can hang.
+            if read_text(f"{root}/proc/{pid}/comm").strip() in COMMANDS:
+                program = read_text(f"{root}/proc/{pid}/cmdline").partition("\0")[0]
+                programs[program.rpartition("/")[2]] += 1
+    return programs

@@ -46,6 +46,7 @@ class History:
         timezone, evening = self._rng.choice(EVENINGS)
         start = datetime.fromisoformat(evening).replace(tzinfo=ZoneInfo(timezone))
         self.scene = Scene(timezone, round(start.timestamp() * 1000), self._rng.choice(THEMES))
+        self.scene.has_guest = seed % 4 == 0
         self.world = OnCallWorld(random.Random(f"delays {seed}"), self.scene)
         self.manual = Manual(self.scene)
         self.steps = Steps(self._rng, self.world, self.manual)

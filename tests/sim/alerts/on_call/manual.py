@@ -57,6 +57,10 @@ CONDITIONS = {
     ),
     "daemons state:failed": Condition("unit", lambda scene, unit: unit.level == FAILED),
     "daemons trouble:yes": Condition("unit", lambda scene, unit: unit.level),
+    "services kind:guest state:failed": Condition(
+        "unit", lambda scene, unit: unit.level == FAILED and scene.is_guest(unit)
+    ),
+    "services kind:unit,guest state:failed": Condition("unit", lambda scene, unit: unit.level == FAILED),
     "disks state:full,read_only,hanging,missing": _IS_FULL,
     "disks used>75": _is_over(75),
     "disks used>97": _is_over(97),
@@ -140,6 +144,13 @@ def _only_escalate(routes: list[Table]) -> bool:
     return all("after" in route for route in routes)
 
 
+def _matches(scene: Scene, rule: Table, subject: Subject) -> bool:
+    matches_guests = rule["name"] == "service failed" or "guest" in rule["when"]
+    if scene.is_guest(subject) and not matches_guests:
+        return False
+    return bool(CONDITIONS[rule["when"]].holds(scene, subject))
+
+
 def kind_of(rule_name: str) -> str:
     return CUSTOM.get(rule_name) or CONDITIONS[BUILTIN[rule_name]["when"]].kind
 
@@ -167,7 +178,7 @@ class Manual:
             condition = CONDITIONS[rule["when"]]
             for subject in scene.subjects:
                 is_new = subject.kind == condition.kind and (name, subject) not in self._open
-                if is_new and self._may_begin(subject) and condition.holds(scene, subject):
+                if is_new and self._may_begin(subject) and _matches(scene, rule, subject):
                     self._begin(rule, subject)
         for incident in self.incidents:
             incident.routes = self._routes_by_contact(incident)
@@ -217,7 +228,7 @@ class Manual:
             return True
         if subject.kind == "unit" and scene.machines[subject.host].is_planned:
             return True  # Planned work stops a service without fixing it.
-        return bool(CONDITIONS[incident.rule["when"]].holds(scene, subject))
+        return _matches(scene, incident.rule, subject)
 
     def update(self, *, is_after_step: bool) -> None:
         """Advances the incidents, and notes who may be notified. Call this before and after the step of each tick."""
@@ -524,7 +535,7 @@ class Manual:
                 yield other, False
             elif subject.kind == "check" and other.subject.kind == "unit":
                 is_failed = other.subject.level == FAILED or self.scene.machines[subject.host].is_planned
-                if is_failed:
+                if is_failed and not self.scene.is_guest(other.subject):
                     yield other, False
 
     def _is_covered(self, incident: Incident, contact: str) -> bool:

@@ -265,6 +265,7 @@ def _rows_of(world: OnCallWorld, subject: Subject) -> list[dict[str, Any]]:
             row = {"name": NAMES["unit"], "kind": "unit", "state": state, "ports": [80]}
             row |= {"failing": level == FAILED and not is_ignored, "age_ms": world.age_ms(subject, state)}
             row |= {"last_error": "disk I/O error", "errors_per_min": 9.0} if level == 1 else {}
+            row |= {"kind": "guest", "guest_id": "100", "ports": []} if scene.is_guest(subject) else {}
         case "disk" if not is_ignored:
             state = "full" if scene.is_full(spec, subject) else "ok"
             row = {"mount": NAMES["disk"], "state": state, "since_ms": world.age_ms(subject, state)}

@@ -70,6 +70,8 @@ class Scene:
     start_ms: int
     kinds: tuple[str, ...]
     """The kinds of subject that break."""
+    has_guest: bool = False
+    """True if the subject `unit` of the first target is a guest, which has no port and no log."""
     tick: int = 0
     spec: Spec = field(default_factory=dict)
     contacts: dict[str, bool] = field(default_factory=dict)
@@ -92,6 +94,9 @@ class Scene:
 
     def subject(self, kind: str, host: int) -> Subject:
         return self._by_key[kind, host]
+
+    def is_guest(self, subject: Subject) -> bool:
+        return self.has_guest and (subject.kind, subject.host) == ("unit", TARGETS[0])
 
     def is_off(self, host: int) -> bool:
         return host != OUTSIDE and bool(self.machines[host].end)
@@ -120,9 +125,9 @@ class Scene:
             return bool(check.level)
         if self.machines[check.host].is_forgotten:
             return False
-        return (
-            bool(check.level) or self.is_off(check.host) or self.subject("unit", check.host).level == FAILED
-        )
+        unit = self.subject("unit", check.host)
+        has_lost_server = unit.level == FAILED and not self.is_guest(unit)
+        return bool(check.level) or self.is_off(check.host) or has_lost_server
 
     def is_paused(self, check: Table) -> bool:
         return "pause" in check and self.is_in_window(check["pause"])

@@ -88,7 +88,8 @@ class SpecWriter:
             own = self._some(to=(0.2, (self._receivers(), [])), run=(0.1, (["page"],)), for_=(0.2, (20, 45)))
             return {"name": rng.choice(self._builtin_names()), **common, **own}
         name = rng.choice(custom_names)
-        when = rng.choice([when for when, each in CONDITIONS.items() if each.kind == CUSTOM[name]])
+        conditions = [when for when, each in CONDITIONS.items() if each.kind == CUSTOM[name]]
+        when = rng.choice([when for when in conditions if self._scene.has_guest or "guest" not in when])
         durations = (60, 2 * TICK_S) if CUSTOM[name] == "disk" else (60,)
         own = self._some(to=(0.7, (self._receivers(),)), run=(0.1, (["page"],)), for_=(0.3, durations))
         if CUSTOM[name] == "life":

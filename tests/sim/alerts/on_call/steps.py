@@ -25,7 +25,17 @@ from discovery.identity import id_text
 from discovery.levels import LEVEL
 from tests.sim.alerts.on_call.manual import BUILTIN, CUSTOM, Incident, Manual, kind_of
 from tests.sim.alerts.on_call.mesh import INCIDENT_SERVICE, VIEW_OF_KIND, OnCallWorld
-from tests.sim.alerts.on_call.scene import EVENTS, LEVELS, OUTSIDE, TARGETS, TICK_S, Silence, Spec, Subject
+from tests.sim.alerts.on_call.scene import (
+    EVENTS,
+    FAILED,
+    LEVELS,
+    OUTSIDE,
+    TARGETS,
+    TICK_S,
+    Silence,
+    Spec,
+    Subject,
+)
 from tests.sim.alerts.on_call.specs import SpecWriter, drop_unknown_names, spec_text
 
 CONTACTS = ("ann", "bob", "cat", INCIDENT_SERVICE)
@@ -93,7 +103,7 @@ class Steps:
             return None
         if kind in EVENTS and scene.tick < subject.since_tick + EVENTS_APART:
             return None
-        levels = LEVELS[kind]
+        levels = (0, FAILED) if scene.is_guest(subject) else LEVELS[kind]
         worse = [level for level in levels if level > subject.level]
         others = [level for level in levels if level != subject.level]
         self._set_level(subject, worse[0] if worse and rng.random() < 0.5 else rng.choice(others))

@@ -48,7 +48,7 @@ class FakeHost:
 
     def create_containers(self, *names: str, config: str = "lxc.start.auto = 1\n") -> None:
         for program in ("lxc-start", "lxc-stop", "lxc-autostart", "lxc-info"):
-            self.write(f"usr/bin/{program}", "")
+            self.write(f"usr/bin/{program}", "code")
         for name in names:
             self.write(f"var/lib/lxc/{name}/config", config)
         self.set_running_containers(*names)

@@ -12,6 +12,7 @@ import pytest
 from agent.core.lists.listing import Report
 from agent.core.ops.op_args import Service as Name
 from agent.host.services.containers.container_services import Containers
+from agent.host.services.guests import hypervisor_watch
 from agent.host.services.guests.libvirt import Libvirt
 from agent.host.services.process_owners import ProcessOwners
 from agent.host.services.process_table import Process, ProcessScan
@@ -89,6 +90,44 @@ def test_crash_while_the_agent_was_down_fails_until_an_operator_stops_the_guest(
     assert control(host, "stop", "db")[:2] == ("done", "stopped")
     host.restart_agent()
     assert failing(host) == []
+
+
+def settled_failures(host):
+    """Returns the reason of each failed guest, after the wait for an explanation of its stop."""
+    failing(host)
+    time.sleep(10)
+    return {row.id: row.reason for row in asyncio.run(host.services.failed_guests()) if row.failing}
+
+
+@pytest.mark.parametrize(("is_host_stopping", "failed"), [(False, "b"), (True, "ab"), (None, "ab")])
+def test_stopping_agent_saves_the_last_requests_unless_its_host_may_be_stopping(
+    host, monkeypatch, is_host_stopping, failed
+):
+    async def is_in_transition(unit):
+        return is_host_stopping
+
+    host.create_containers("a", "b")
+    assert failing(host) == []
+    host.run_lxc_command("lxc-stop", "a")
+    host.set_running_containers("b")
+    with monkeypatch.context() as patch:
+        patch.setattr(hypervisor_watch, "_is_host_in_transition", is_in_transition)
+        asyncio.run(host.services.close())
+    host.set_running_containers()
+    host.restart_agent()
+    reasons = settled_failures(host)
+    assert "".join(reasons) == failed
+    assert "or a requested stop" in reasons["b"]
+
+
+def test_stopped_container_of_libvirt_fails_and_says_that_the_cause_is_unknown(host):
+    for name in ("web", "autostart/web", "unused", "autostart/unused"):
+        host.write(f"etc/libvirt/lxc/{name}.xml", "")
+    host.run_vm("db")
+    status = host.write("run/libvirt/lxc/web.xml", f"<domstatus state='running' pid='{os.getpid()}'>")
+    assert settled_failures(host) == {}
+    status.unlink()
+    assert "a shutdown inside the guest or a requested stop" in settled_failures(host)["web"]
 
 
 @pytest.mark.parametrize("pattern", ["d*", "guest:db"])

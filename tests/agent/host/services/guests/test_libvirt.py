@@ -9,12 +9,15 @@ SIGNAL = "2026-03-02T07:32:18.721144Z qemu-system-x86_64: terminating on signal 
 END = "2026-03-02 07:32:18.923+0000: shutting down, reason={}\n"
 
 
-@pytest.mark.parametrize("line_end", ["\n", "\r\n"])
+@pytest.mark.parametrize("line_end", ["\n", "\r\n", " \n"])
 @pytest.mark.parametrize(
     ("log", "cause"),
     [
         (START + SIGNAL.format("/usr/sbin/libvirtd") + END.format("shutdown"), "requested"),
-        (START + SIGNAL.format("<unknown process>") + END.format("shutdown"), "requested"),
+        (START + SIGNAL.format("<unknown process>") + END.format("shutdown"), "unclear"),
+        (START + SIGNAL.format("") + END.format("shutdown"), "unclear"),
+        (START + "qemu: terminating on signal 15\n" + END.format("shutdown"), "unclear"),
+        (START + SIGNAL.format("/opt/virtualenv/bin/python") + END.format("shutdown"), "crashed"),
         (START + SIGNAL.format("earlyoom") + END.format("shutdown"), "crashed"),
         (SIGNAL.format("bash") + END.format("shutdown") + START + END.format("shutdown"), "requested"),
         (START + END.format("saved") + SIGNAL.format("/usr/sbin/virtqemud"), "requested"),
@@ -56,3 +59,14 @@ def test_rotated_log_still_explains_the_stop(host):
     host.write("var/log/libvirt/qemu/db.log.1", "\udcff\n" + END.format("destroyed"))
     (guest,) = Libvirt(host.root).read()
     assert (guest.stop.cause, guest.stop.at_ms) == ("requested", 1772436738923)
+
+
+@pytest.mark.parametrize(("daemon_pid", "cause"), [("1549", "requested"), ("800", "unclear")])
+def test_unnamed_sender_is_recognized_by_the_pid_of_a_daemon_that_has_since_exited(host, daemon_pid, cause):
+    host.write("etc/libvirt/qemu/db.xml", "")
+    pid_file = host.write("run/virtqemud.pid", daemon_pid)
+    libvirt = Libvirt(host.root)
+    libvirt.read()
+    pid_file.unlink()
+    host.write("var/log/libvirt/qemu/db.log", SIGNAL.format("<unknown process>") + END.format("shutdown"))
+    assert [guest.stop.cause for guest in libvirt.read()] == [cause]

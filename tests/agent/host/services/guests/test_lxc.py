@@ -1,5 +1,6 @@
 """Tests reading LXC's containers, and telling a requested stop from a crash."""
 
+import shutil
 import time
 
 import pytest
@@ -36,7 +37,6 @@ def test_containers_of_proxmox_are_not_listed_again(host):
     ("program", "delay_s", "cause"),
     [
         ("lxc-stop", 30, "requested"),
-        ("lxc-autostart", 30, "requested"),
         ("lxc-stop", REQUEST_VALID_S + 1, "unclear"),
         ("lxc-info", 0, "unclear"),
     ],
@@ -93,3 +93,55 @@ def test_restart_excuses_no_later_crash_of_a_container_with_a_custom_cgroup(host
     lxc.read()
     host.set_running_containers()
     assert [guest.stop.cause for guest in lxc.read()] == ["unclear"]
+
+
+@pytest.mark.parametrize(
+    ("steps", "requested"),
+    [
+        ("run:stop read:a read:abc end:a exit end:b", "a"),
+        ("run:stop read:cba end:a exit poll end:c", "a"),
+        ("run:stop read:bca end:b poll end:a exit", "a"),
+        ("run:stop read:abc end:b end:a exit", "a"),
+        ("run:stop read:abc exit poll end:a poll end:b", "a"),  # --nowait
+        ("run:stop read:abc exit poll wait end:b", ""),
+        ("run:stop read:abc end:a begin:a exit end:ab", ""),  # --reboot
+        ("run:stop run:stop read:ab end:ab exit exit read:abc end:c", "ab"),
+        ("run:stop run:stop read:ab exit exit poll wait end:abc", "ab"),
+        ("run:stop read:a end:a", "a"),
+        ("run:stop read:a end:a exit end:b poll run:start read:abc begin:b poll wait", "a"),
+        ("run:autostart read:abc end:a poll wait end:b exit end:c", "ab"),
+        ("run:autostart read:abc exit end:a", ""),  # --list
+    ],
+)
+def test_overlapping_commands_explain_only_the_stops_that_they_caused(host, steps, requested):
+    host.create_containers(*"abc")
+    cgroups = {name: host.root / f"sys/fs/cgroup/lxc.payload.{name}" for name in "abc"}
+    for cgroup in cgroups.values():
+        cgroup.mkdir(parents=True)
+    lxc = Lxc(host.root)
+    programs = []
+    for step in ["poll", *steps.split(), "poll"]:
+        match step.split(":"):
+            case ["run", verb]:
+                for name in ("comm", "cmdline"):
+                    host.write(f"proc/{len(programs)}/{name}", f"lxc-{verb}")
+                programs.append((host.root / f"usr/bin/lxc-{verb}").open())
+                programs[-1].read()
+            case ["exit"]:
+                programs.pop().close()
+                shutil.rmtree(host.root / f"proc/{len(programs)}")
+            case ["read", names]:
+                host.run_lxc_command("lxc-info", *names)
+            case ["begin", name]:
+                cgroups[name].mkdir()
+            case ["end", names]:
+                for name in names:
+                    cgroups[name].rmdir()
+            case ["wait"]:
+                time.sleep(60)
+            case ["poll"]:
+                host.set_running_containers(*(name for name in cgroups if cgroups[name].exists()))
+                causes = {guest.name: guest.stop.cause for guest in lxc.read() if guest.stop}
+    for program in programs:
+        program.close()
+    assert "".join(name for name in causes if causes[name] == "requested") == requested

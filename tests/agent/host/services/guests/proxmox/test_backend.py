@@ -66,6 +66,21 @@ def test_old_stop_task_does_not_excuse_a_later_crash(host, type_, start):
     assert host.failed == {"100"}
 
 
+@both_types
+@pytest.mark.parametrize("down_s", [0, 30])
+@pytest.mark.parametrize(("end", "alerts"), [("kill", ["100"]), ("shut_down", [])])
+def test_restarted_agent_remembers_a_start_without_a_task(host, type_, down_s, end, alerts):
+    guest = host.add(type_=type_)
+    host.node.shut_down(guest)
+    host.run(down_s)
+    host.node.launch(guest)
+    host.run()
+    host.restart_agent()
+    getattr(host.node, end)(guest)
+    host.run()
+    assert host.alerts == alerts
+
+
 @pytest.mark.parametrize(
     ("task", "guest_id", "status", "alerts"),
     [

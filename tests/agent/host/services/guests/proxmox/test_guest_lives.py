@@ -28,7 +28,7 @@ class Lives:
         if guest.node != NODE:
             actions = [self.migrate_back]
         elif guest.status == "stopped":
-            actions = [self.start, self.start, self.start_and_crash, self.back_up_stopped]
+            actions = [self.start, self.start_without_task, self.start_and_crash, self.back_up_stopped]
         else:
             actions = [
                 self.crash,
@@ -63,6 +63,10 @@ class Lives:
         self.pause()
         self.node.launch(guest)
         self.node.end_task(task)
+        self.down.discard(guest.id)
+
+    def start_without_task(self, guest):
+        self.node.launch(guest)
         self.down.discard(guest.id)
 
     def start_and_crash(self, guest):
