@@ -39,7 +39,7 @@ from tui.deploy.mode_switch import unchanged_state
 logger = logging.getLogger(__name__)
 
 UNTRUSTED = "untrusted"
-"""Folder in the home that keeps the rejected configuration files, for the admin to review."""
+"""Folder in the home that keeps the rejected configuration and unknown files, for the admin to review."""
 KEPT_STATE = frozenset(
     {
         *("identity_ed25519", "identity_ed25519.pub", "lock"),
@@ -68,6 +68,9 @@ def reclaim_home(root: Path, copy: Path, mesh: str, node: str, operators_genesis
 
     node_folder = home.node_dir(mesh, node)
     kept = {home.config, root / UNTRUSTED, root / "lost+found"}
+    other_nodes = {key.parent for key in home.state.glob("*/*/identity_ed25519")} - {node_folder}
+    unknown = set(root.iterdir()) - kept - {home.state, home.run}
+    notices = _set_aside(other_nodes | unknown, root)
     kept |= {node_folder / name for name in KEPT_STATE}
     kept.update(node_folder.glob("daemons/*/log*"))
     _keep_only(root, kept | unchanged_state(home.state, copy))
@@ -78,7 +81,7 @@ def reclaim_home(root: Path, copy: Path, mesh: str, node: str, operators_genesis
 
     write_private(saved.mesh_genesis_file(mesh), genesis)
     rejected = _restore_config(home, saved, mesh, root / UNTRUSTED)
-    notices = _replace_own_keys(home)
+    notices += _replace_own_keys(home)
     if rejected:
         notices.append(
             f"ignored the changes to {some_names(rejected)}, because the read-only agent could have made them; "
@@ -115,6 +118,19 @@ def _replace_with_copy(path: Path) -> None:
         shutil.copyfile(path, name)
         os.fsync(copy)
     Path(name).replace(path)
+
+
+def _set_aside(paths: set[Path], root: Path) -> list[str]:
+    """Moves paths of the home `root`, which may hold the admin's data, to UNTRUSTED. Returns a notice if there are any."""
+    if not paths:
+        return []
+    (root / UNTRUSTED).mkdir(mode=0o700, exist_ok=True)
+    folder = Path(tempfile.mkdtemp(prefix="files-", dir=root / UNTRUSTED))
+    names = sorted(str(path.relative_to(root)) for path in paths)
+    for name in names:
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / name).rename(folder / name)
+    return [f"moved {some_names(names)} to {folder}, because the read-only agent could have changed them"]
 
 
 def _keep_only(folder: Path, kept: set[Path]) -> None:

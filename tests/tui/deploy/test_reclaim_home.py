@@ -94,6 +94,18 @@ def test_links_and_stored_commands_are_deleted(home: Home, tmp_path: Path) -> No
     assert (outside.read_text(), outside.stat().st_mode & 0o777) == ("text", 0o644)
 
 
+def test_other_nodes_and_the_admins_files_are_set_aside(home: Home, tmp_path: Path) -> None:
+    names = ("backup.tar", "state/shop/nas/identity_ed25519")
+    paths = [write(tmp_path / "home" / name, name) for name in names]
+
+    (notice,) = reclaim(tmp_path)
+
+    (folder,) = (tmp_path / "home/untrusted").iterdir()
+    assert f"backup.tar, state/shop/nas to {folder}" in notice
+    assert all((folder / name).read_text() == name for name in names)
+    assert not any(path.exists() for path in paths)
+
+
 def test_unsigned_state_is_dropped_from_the_databases(home: Home, tmp_path: Path) -> None:
     node = home.node_dir("lab", "nas")
     with Journal(node / "journal.db", Identity.generate()) as journal:
