@@ -441,7 +441,7 @@ async def test_preview_whose_query_crashes_completes_with_a_warning():
 
 
 def test_job_on_a_console_node_is_refused():
-    flow = Mock(ctx=FakeContext())
+    flow = Mock(ctx=FakeContext(), without_read_only=list)
     confirm_new_job(flow, "reboot", [flow.ctx.host("nas"), NodeRow(row("laptop", 1, kind="console"), 0)])
     assert flow.ctx.status == "reboot: laptop is not a host"
     flow.confirm_operation.assert_not_called()

@@ -194,7 +194,7 @@ async def test_stopped_run_leaves_no_command_running(find_signer, result):
 @in_event_loop
 async def test_blank_or_second_command_gets_no_confirmation(command, status):
     ctx = FakeContext(find_signer=asyncio.Event().wait)
-    flow = Mock()
+    flow = Mock(without_read_only=list)
     flow.view.chosen_nodes.return_value = [ctx.host("nas")]
     runs = RunOps(ctx)
     runs.ask(flow)
