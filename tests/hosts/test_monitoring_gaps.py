@@ -70,6 +70,8 @@ def expect_gaps(operator: Operator, notes: set[str], lost: tuple[str, ...] = ())
 def test_converted_host_has_gaps_that_are_not_lost(operator: Operator, host: NspawnHost) -> None:
     output = operator.output("qd deploy root@nas --read-only --yes 2>&1")
     assert "1 docker container" in output
+    assert f"disk {DISK}" in output
+    assert "ping check laptop (run by no other host" in output
     gaps = {*PERMANENT, DISK, "docker", "podman", "ping", "laptop", "private folders"}
     expect_gaps(operator, gaps)
     host.output(RESTART)

@@ -16,7 +16,7 @@ from tui.deploy.host_facts import release_of
 from tui.deploy.membership import MeshMembership, running_daemons
 from tui.deploy.planned_host import PlannedHost
 from tui.deploy.ssh_login import HostError
-from tui.ops.unwatched_forecast import ALWAYS_UNWATCHED, adopted_only_on, forecast_gaps
+from tui.deploy.unwatched_forecast import ALWAYS_UNWATCHED, MAYBE_UNWATCHED, adopted_only_on, forecast_gaps
 
 logger = logging.getLogger(__name__)
 
@@ -75,11 +75,14 @@ async def _with_forecast(
 ) -> PlannedHost:
     client = await membership.find()
     if client is None or plan.host.node is None or plan.host.is_new:
-        return replace(plan, unwatched=ALWAYS_UNWATCHED)
+        return replace(plan, unwatched=(MAYBE_UNWATCHED, *ALWAYS_UNWATCHED))
     converted = {each.host.node for each in plans if each.is_read_only and each.host.node}
+    limits = None
+    with log_and_ignore(logger, "reading what the host hides from its users", HostError):
+        limits = await plan.host.order("user_limits")
     return replace(
         plan,
-        unwatched=await forecast_gaps(client, plan.host.node, membership.mesh),
+        unwatched=await forecast_gaps(client, plan.host.node, converted, membership.mesh, limits),
         adopted=await adopted_only_on(client, plan.host.node, converted, membership.mesh),
     )
 

@@ -39,6 +39,7 @@ from tui.deploy.host_order import NOEXEC, InstallError, Order, last_message, res
 from tui.deploy.installation import Installation
 from tui.deploy.mode_switch import ModeSwitch
 from tui.deploy.needrestart import exempt_agent, remove_exemption
+from tui.deploy.user_limits import UserLimits, read_user_limits
 from tui.deploy.version_files import add_version, make_room
 from tui.deploy.version_trial import UPGRADE_TIMEOUT_S, VersionTrial
 
@@ -139,6 +140,10 @@ class Orders:
                 raise
             # A file of the agent's user must not prevent the agent's removal or its return to root.
             return "", False
+
+    def user_limits(self, _: Any) -> UserLimits:
+        """Returns what this host would hide from a read-only agent."""
+        return read_user_limits()
 
     def put(self, payload: IO[bytes]) -> None:
         """Unpacks the uploaded version next to the installed versions, without starting it."""

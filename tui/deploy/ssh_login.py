@@ -117,12 +117,13 @@ CLOSED_LOGINS = (
 """Pairs of (error text, suggested fix) for accounts that can log in but can't run commands."""
 SENT = (
     *("discovery.errors", "agent.process.host_text", "agent.process.system.textfiles"),
-    "agent.process.system.folder_owner",
+    *("agent.process.system.folder_owner", "agent.process.system.mounts"),
     *(
         f"tui.deploy.{name}"
         for name in (
             *("agent_service", "host_command", "host_facts", "needrestart", "host_order", "host_config"),
-            *("installation", "version_files", "version_trial", "agent_user", "mode_switch", "on_host"),
+            *("installation", "version_files", "version_trial", "agent_user", "mode_switch", "user_limits"),
+            "on_host",
         )
     ),
 )

@@ -7,13 +7,13 @@ from typing import Literal
 import msgspec
 
 Result = Literal["open", "refused", "timeout", "unreachable", "no_name", "tls", "http", "content", "unable"]
-PING_NEEDS_GRANT = "ping isn't permitted; set net.ipv4.ping_group_range to `0 2147483647` on the host"
-"""The detail of a ping from a sandbox or container that may not send ICMP. Other hosts compare it exactly."""
 """The outcome of a probe: `open` for success, or the kind of failure.
 
 `content` means that the response lacks the required text or has forbidden text. `unable` means that this host
 couldn't run the probe, so the target's state is unknown.
 """
+PING_NEEDS_GRANT = "ping isn't permitted; set net.ipv4.ping_group_range to `0 2147483647` on the host"
+"""The detail of a ping from a sandbox or container that may not send ICMP. Other hosts compare it exactly."""
 GOOD_STATUSES = range(200, 400)
 REDIRECTS_MAX = 10
 

@@ -76,6 +76,7 @@ def test_conversion_names_the_gaps_and_drains_first(fleet: FakeFleet) -> None:
     fleet.start("web-1 --read-only", CURRENT)
 
     assert "unwatched from then on: 3 docker containers" in fleet.stderr
+    assert "may_ping" in mode_change.forecast_gaps.call_args.args[-1]
     assert "remove shop from the spec" in fleet.stderr
     assert fleet.events_of("drain", "run", "resume") == ["web-1 drain", "web-1 run", "web-1 resume"]
     assert is_read_only(fleet)
