@@ -241,7 +241,8 @@ class Roster:
     def candidates(self, on: str, count: int) -> object:
         """Returns a fingerprint of the members that affect the choice of probing hosts, to detect when to choose
         again."""
-        return [(host.id, _site(host)) for host in self.pool(on, count)], {host.id for host in self._away}
+        pool = [(host.id, _site(host), host.is_read_only) for host in self.pool(on, count)]
+        return pool, {host.id for host in self._away}
 
     def is_missing_views(self, target: Target, views: Mapping[str, HostView]) -> bool:
         """Returns True if choosing a check's probing hosts needs network information that a candidate hasn't sent
@@ -260,7 +261,12 @@ class Roster:
         able = self.pool(check.on, count)
         if target.host and not check.on.strip():
             able = _able_to_reach(target, able, self._away, views)
-        return tuple(host.key for host in _spread(check.name, able, count))
+        chosen = _spread(check.name, able, count)
+        if target.endpoint.scheme == "ping" and all(host.is_read_only for host in chosen):
+            # A read-only host pings only with a grant, so the check might have no result at all.
+            unconfined = _spread(check.name, (host for host in able if not host.is_read_only), 1)
+            chosen = [*unconfined, *chosen][:count]
+        return tuple(host.key for host in chosen)
 
 
 class Owners:

@@ -25,3 +25,13 @@ def test_loopback_belongs_to_a_host_that_alone_may_probe_it(
 ) -> None:
     target = Target.of(CheckSpec(name="shop", url=f"tcp://{address}:80", on=on))
     assert Owners(Roster([WEB, DB]), {}).of(target) == tuple(host.key for host in owners)
+
+
+@pytest.mark.parametrize("count", [1, 3])
+def test_read_only_hosts_do_not_displace_the_last_host_that_can_ping(count: int) -> None:
+    read_only = [Host(id=number, name=f"n{number}", is_read_only=True) for number in range(2, 12)]
+    for name in "abcdefgh":
+        target = Target.of(CheckSpec(name=name, url="ping://192.0.2.1", on="all", count=count))
+        probers = Roster([WEB, *read_only]).probers(target, {})
+        assert WEB.key in probers
+        assert len(probers) == len(Roster(read_only).probers(target, {})) == count
