@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from agent.alerts.deliver.notifiers import APPRISE_TYPES, Notification
 from agent.alerts.deliver.summary_lines import summary_lines
-from agent.alerts.evaluate.row_matches import lasted_text
+from agent.alerts.evaluate.row_matches import HIDDEN_OR_REMOVED, lasted_text
 from agent.alerts.records.alert_record import Alert
 from agent.alerts.records.notice_kinds import FIRING, RESOLVED
 from agent.alerts.records.send_attempt import TEST_ID
@@ -46,10 +46,15 @@ def _fitted(text: str, chars: int) -> str:
 def alert_title(alert: Alert, kind: str = FIRING) -> str:
     """Returns the title of the message that an alert fires or is over."""
     prefix = "" if kind == FIRING else f"{kind}: "
-    suffix = ", removed" if kind == RESOLVED and alert.removed else ""
+    suffix = f", {_removal_label(alert)}" if kind == RESOLVED and alert.removed else ""
     if alert.cause == CUT_OFF and alert.title:
         return prefix + _fitted(clean(alert.title), TITLE_CHARS - len(prefix + suffix)) + suffix
     return title_of(alert.name, _mask_line(alert, alert.title or alert.subject), prefix, suffix)
+
+
+def _removal_label(alert: Alert) -> str:
+    """Returns the words for an end without a recovery. On a read-only host, the object may still exist and fail."""
+    return "unwatched or removed" if alert.end.endswith(HIDDEN_OR_REMOVED) else "removed"
 
 
 def _sentence(alert: Alert, kind: str) -> str:
@@ -60,7 +65,7 @@ def _sentence(alert: Alert, kind: str) -> str:
         )
     if alert.is_firing or alert.is_event:
         return strip_colours(alert.text)
-    how = "removed" if alert.removed else "resolved"
+    how = _removal_label(alert) if alert.removed else "resolved"
     return f"Delayed notification, already {how} after {lasted_text(alert)}: {strip_colours(alert.text)}"
 
 

@@ -17,6 +17,7 @@ from agent.views.node_row import NodeRow
 from discovery.lifecycle import CauseCode
 from discovery.wording import span_text
 
+HIDDEN_OR_REMOVED = "the read-only agent can't see it (`qd unwatched`), or it was removed or is now ignored"
 NOTICED_MS = 30_000
 """Time within which a death is noticed. A host may have started again by then."""
 

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from agent.alerts.collect.view_row import ViewRow
 from agent.alerts.collect.whole_list import WholeList
 from agent.alerts.evaluate.matchers import RuleMatcher
-from agent.alerts.evaluate.row_matches import problems_of, removal_text
+from agent.alerts.evaluate.row_matches import HIDDEN_OR_REMOVED, problems_of, removal_text
 from agent.alerts.evaluate.view_rows import ViewRows
 from agent.alerts.group.inhibitor import Inhibitor
 from agent.alerts.group.match_groups import MatchGroups
@@ -25,7 +25,6 @@ from agent.views.node_row import NodeRow
 
 REMOVED_AFTER_S = 4.0
 """Time for which an object must be missing to count as removed. A recreated container is missing briefly."""
-HIDDEN_OR_REMOVED = "the read-only agent can't see it (`qd unwatched`), or it was removed or is now ignored"
 
 
 class Resolver:

@@ -62,6 +62,7 @@ def test_container_hidden_by_conversion_to_read_only_does_not_recover():
     mesh.daemons = []
     ((_, end),) = mesh.notifications()
     assert end.is_unrecovered and "the read-only agent can't see it" in end.text
+    assert end.title == "over: service failed: shop on n2, unwatched or removed"
 
 
 @pytest.mark.slow
