@@ -8,6 +8,7 @@ from collections.abc import Collection
 from functools import partial
 
 from agent.core.lists.listing import UnreadSource
+from agent.core.lists.unwatched import NOT_ROOT
 from agent.core.reading import Reading
 from agent.host.services.systemd.systemd_dbus import find_bus
 from agent.process.machine import machine
@@ -83,7 +84,7 @@ class AccessWatch:
         gaps = [UnreadSource(name, problem, is_absent=True) for name, problem in self._engines.value.items()]
         gaps += [*self._gaps.unread(), *self._gaps.value]
         if os.geteuid() != 0:
-            gaps.append(UnreadSource("root", NOT_ROOT_REASON, is_absent=True))
+            gaps.append(UnreadSource(NOT_ROOT, NOT_ROOT_REASON, is_absent=True))
         return gaps
 
 

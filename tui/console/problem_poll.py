@@ -19,6 +19,7 @@ from agent.core.lists.list_spec import Row
 from agent.core.lists.listing import PENDING, Listing, Note, Query, UnreadSource
 from agent.core.lists.problem import Rank, subject_on_node, worst
 from agent.core.lists.services import SERVICES, service_gaps, with_services
+from agent.core.lists.unwatched import SERVICE_SOURCES, UNWATCHED
 from agent.core.unanswered import mesh_source
 from agent.views.alerts import Alerts
 from agent.views.daemons import Daemons
@@ -202,6 +203,8 @@ class ProblemPoll:
         self._problem_cache: dict[str, tuple[int, list[ReportedRow]]] = {}
         """For each list: the version of its model, and the rows of that version that affect the overview."""
         self._failing_services: Counter[str] = Counter()
+        self._partly_read: set[str | None] = set()
+        """Ids of the hosts with a monitoring gap that hides services."""
         self._failed_meshes: set[str] = set()
         self._past_events_task: asyncio.Task[None] | None = None
         self._client: Client | None = None
@@ -290,7 +293,7 @@ class ProblemPoll:
             alerts=(alert for alert in alerts if mesh in (None, alert.mesh)),
             notes=ranked_notices(fleet, ctx.wall_ms(), ctx.key_of("op_update"), ctx.now()),
         )
-        problems = without_lasting_notes(problems)
+        problems = without_lasting_notes(problems, fleet.rows.values())
         last_used_ms = ctx.last_used.ago_ms
         if last_used_ms is not None:
             recovery = recovered_hosts_line(fleet.events.items, fleet.rows, ctx.wall_ms(), last_used_ms)
@@ -309,15 +312,19 @@ class ProblemPoll:
         listed = (problem for problem in problems if not problem.is_note and problem.view != "fleet")
         hosts = {(case.mesh, case.node) for problem in listed for case in problem.cases}
         has_new_marks = self.ctx.fleet.mark_problems(hosts)
-        previous = self._failing_services
+        previous = (self._failing_services, self._partly_read)
+        gaps = (worst(row.problems) for row in self._problem_rows(UNWATCHED.name))
+        self._partly_read = {gap.node_id for gap in gaps if gap.label.startswith(SERVICE_SOURCES)}
         self._failing_services = Counter(
             row.node_id for row in self._problem_rows(DAEMONS.name) if worst(row.problems).rank > Rank.NOTE
         )
-        return has_new_marks or previous != self._failing_services
+        return has_new_marks or previous != (self._failing_services, self._partly_read)
 
     def failing_services(self, host: NodeRow) -> int | None:
         """Returns the number of the host's services that have a problem; None if unknown."""
         count = self._failing_services[host.id]
+        if host.fields.read_only and host.id in self._partly_read:
+            return count or None
         is_loaded = self.daemons.last_response_at is not None and not self.daemons.error
         return count if count or (is_loaded and self.services.is_known(host)) else None
 

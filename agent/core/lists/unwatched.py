@@ -35,6 +35,10 @@ LONG_GAP_MS = 15 * 60_000
 """Duration after which a gap in previously working monitoring rises from the rank NOTE to FAILING."""
 SAME_CAUSE_MS = 200_000
 """Gaps on one host that start within this time are assumed to share a cause, because detection delays differ."""
+NOT_ROOT = "root"
+"""Subject of the gap that every agent without root has."""
+SERVICE_SOURCES = ("systemd", "docker", "podman", "containers", "proxmox", "libvirt", "lxc")
+"""Prefixes of the subjects whose gaps hide units, containers or guests."""
 DELIVERY_FAILED = "its last delivery failed"
 
 

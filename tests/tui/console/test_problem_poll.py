@@ -161,3 +161,25 @@ async def test_failed_container_marks_its_host_only_in_a_visible_view():
         assert poll.mark_hosts(poll.problems((), None)) == is_visible
         assert ctx.host("db-1").role == role
     assert poll.failing_services(ctx.host("db-1")) == 1
+
+
+@pytest.mark.parametrize(
+    ("is_read_only", "subject", "is_noted", "failing"),
+    [
+        (True, "podman", True, None),
+        (True, "/srv/data", True, 0),
+        (True, "root", False, 0),
+        (False, "podman", False, 0),
+    ],
+)
+@in_event_loop
+async def test_gap_of_a_read_only_host_is_noted_and_not_ok(is_read_only, subject, is_noted, failing):
+    ctx = FakeContext()
+    ctx.fleet.fold(delta([{**ctx.host("db-1").data, "read_only": is_read_only}]), ctx.now())
+    ctx.client.lists["services"] = []
+    ctx.client.lists["unwatched"] = [on_host("db-1", subject=subject, reason="permission denied")]
+    poll = await loaded_poll(ctx)
+    problems = poll.problems((), None)
+    poll.mark_hosts(problems)
+    assert any(line.view == "unwatched" and line.is_note for line in problems) == is_noted
+    assert poll.failing_services(ctx.host("db-1")) == failing

@@ -11,7 +11,7 @@ import msgspec
 
 from agent.core import formatting
 from agent.core.lists.problem import Problem, Rank, worst
-from agent.core.lists.unwatched import UNWATCHED
+from agent.core.lists.unwatched import NOT_ROOT, UNWATCHED
 from agent.core.safe_text import clean, wrap
 from agent.host.changes.hint import likely_cause
 from agent.views.daemons import capacity_text
@@ -102,7 +102,7 @@ def problems(host: HostState, cells: int, max_lines: int | None) -> PanelContent
 
 def _entries(host: HostState) -> list[tuple[ProblemItem, PanelRow]]:
     """Returns (problem, selectable row) pairs in display order. The caller fills in the text of each row."""
-    listed = [entry for entry in _listed_problems(host) if _is_shown(entry.problem, entry.source)]
+    listed = [entry for entry in _listed_problems(host) if _is_shown(host, entry.problem, entry.source)]
     listed.sort(key=lambda entry: -entry.problem.rank)
     serious = [entry.problem for entry in listed if selection.is_serious(entry.problem)]
     newest_ms = min((problem.since_ms or 0.0 for problem in serious if problem.daemons), default=0.0)
@@ -126,13 +126,13 @@ def has_problem(host: HostState) -> bool:
     return any(selection.marks_host(entry.source, entry.problem) for entry in _listed_problems(host))
 
 
-def _is_shown(problem: Problem, source: str) -> bool:
+def _is_shown(host: HostState, problem: Problem, source: str) -> bool:
     """Returns True if the Problems panel lists this problem or informational note.
 
-    The panel hides notes about things that the host was never able to monitor.
+    The panel hides notes about things that the host was never able to monitor, except a read-only host's specific gaps.
     """
     if source == UNWATCHED.name and problem.rank == Rank.NOTE:
-        return problem.is_blind_spot
+        return problem.is_blind_spot or (host.row.fields.read_only and problem.subject != NOT_ROOT)
     return problem.rank > Rank.HEALTHY
 
 

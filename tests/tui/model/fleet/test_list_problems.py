@@ -67,7 +67,7 @@ def test_check_that_nobody_probes_is_noted() -> None:
     assert found.is_note and problem_sentence(found) == "check api not watched: secret tok is missing"
     assert all_healthy_text([found]) == "all healthy, but not watched: check api"
     never = lines_of("unwatched", {**ON_NAS, "subject": "/dev/sda", "reason": "no smartctl"})
-    assert all_healthy_text(never) == "all healthy" and without_lasting_notes([found, *never]) == [found]
+    assert all_healthy_text(never) == "all healthy" and without_lasting_notes([found, *never], ()) == [found]
 
 
 def test_check_that_is_down_with_all_its_hosts_is_a_note() -> None:

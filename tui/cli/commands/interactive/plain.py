@@ -234,7 +234,7 @@ async def _print_summary(scope: Scope) -> None:
     from tui.cli.commands.monitor.status import problem_sentence, read_status
 
     status = await read_status(scope)
-    problems = list(map(problem_sentence, without_lasting_notes(status.problems)))
+    problems = list(map(problem_sentence, without_lasting_notes(status.problems, status.fleet.rows.values())))
     firing = status.fleet.firing
     if firing:
         problems.insert(0, f"{counted(firing, 'alert')} firing; type alerts to see them")
