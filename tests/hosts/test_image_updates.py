@@ -32,6 +32,7 @@ services:
     volumes: ["~/media:/media:ro", /cache]
     tmpfs: [/tmp]
     devices: ["/dev/null:/dev/sink"]
+    hostname: tunnel
     secrets: [key]
     networks: [default, back]
   player:
@@ -68,6 +69,24 @@ services:
     cap_add: [NET_ADMIN]
     cap_drop: [mknod]
     working_dir: /posts/
+    hostname: ${{NODE:-blog}}
+    domainname: lab.test
+    dns: 127.0.0.2
+    dns_search: lab.test
+    dns_opt: ["ndots:1"]
+    extra_hosts: {{four: 127.0.0.3, six: "::1"}}
+    networks: {{default: {{aliases: [www]}}}}
+    security_opt: ["no-new-privileges:true"]
+    sysctls: {{net.ipv4.ip_unprivileged_port_start: 80}}
+    ulimits: {{nofile: {{soft: 512, hard: 1024}}, core: 0}}
+    group_add: [44]
+    shm_size: 32m
+    cpu_shares: 512
+    deploy: {{resources: {{limits: {{memory: 128m, pids: 200}}}}}}
+    oom_score_adj: 900
+    stdin_open: true
+    stop_signal: SIGTERM
+    stop_grace_period: 2500ms
     depends_on: [cache]
     healthcheck: {{test: wget -qO- 127.0.0.1 || exit 1, interval: 3s}}
 """,
@@ -186,6 +205,10 @@ def test_project_of_several_files_is_updated_unless_an_owner_has_only_sudo(lab: 
     assert host.output("docker exec blog sh -c 'echo $TZ; cat first'").split() == ["Europe/Oslo", "hello"]
     assert ":8071" in host.output("docker port blog")
     assert "held back" not in images(lab, "update", "web-2/blog", "--dry-run")
+
+    host.output("echo NODE=other >> /srv/blog/.env")
+    assert "variable NODE, hostname\n" in images(lab, "update", "web-2/blog", "--dry-run")
+    host.output("sed -i /NODE/d /srv/blog/.env")
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,14 @@ from agent.images.reference import parse_reference
 from agent.images.registry import DENIED
 from agent.images.running import RunningImage
 from agent.images.update.differences import find_differences
-from agent.images.update.engines import QUERY_TIMEOUT_S, RESTART_TIMEOUT_S, Inspection, run_engine
+from agent.images.update.engine_options import changed_options
+from agent.images.update.engines import (
+    QUERY_TIMEOUT_S,
+    RESTART_TIMEOUT_S,
+    Inspection,
+    engine_info,
+    run_engine,
+)
 from agent.images.update.file_owner import compose_user
 from agent.images.update.inventory import FoundService, final_name
 from agent.images.update.plan import ComposeFiles, UpdateError
@@ -68,6 +75,7 @@ class ComposeProject:
             if container.name == final_name(container):
                 defaults = found.images[str(container.details.get("Image"))]
                 differences += find_differences(self._config(found), definition, container.details, defaults)
+                differences += changed_options(definition, container.details, defaults, self._engine_info)
             elif found.unfinished is None and container.pid is not None:
                 differences.append("container name")
         if differences:
@@ -125,6 +133,10 @@ class ComposeProject:
             # Naming the service enables only its own profiles.
             self._service_configs[name] = self._read_config(*_CONFIG, name)
         return self._service_configs[name]
+
+    @cached_property
+    def _engine_info(self) -> Inspection:
+        return engine_info(self._member)
 
     @cached_property
     def _whole_config(self) -> Inspection | None:

@@ -12,6 +12,7 @@ from posixpath import join, normpath
 from agent.host.services.containers.compose import PREFIX
 from agent.host.services.containers.container_inspection import STORAGE_ID
 from agent.host.services.containers.container_state import mapping
+from agent.images.update.engine_options import has_same_endpoint
 from agent.images.update.engines import Inspection, config_of, items
 
 _PROXY_VARIABLES = ("http_proxy", "https_proxy", "ftp_proxy", "all_proxy", "no_proxy")
@@ -227,9 +228,11 @@ def _has_same_networks(project: Inspection, service: Inspection, container: Insp
         return is_joined
     if mode:
         return mode == actual_mode
-    defined = {
-        _engine_name(project, "networks", key) for key in mapping(service.get("networks")) or ["default"]
-    }
-    attached = set(mapping(mapping(container.get("NetworkSettings")).get("Networks")))
-    # A container that failed to start can have lost its networks.
-    return attached == defined or not (attached or is_joined)
+    attached = mapping(mapping(container.get("NetworkSettings")).get("Networks"))
+    if not attached:  # a container that failed to start can have lost its networks
+        return not is_joined
+    networks = mapping(service.get("networks")) or {"default": None}
+    defined = {_engine_name(project, "networks", key): mapping(each) for key, each in networks.items()}
+    if defined.keys() != attached.keys():
+        return False
+    return all(has_same_endpoint(defined[name], mapping(attached[name])) for name in defined)

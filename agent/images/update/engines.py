@@ -57,6 +57,15 @@ def find_image(running: RunningImage, name: str) -> Inspection:
     return asyncio.run(inspect_image(running.engine, name))
 
 
+def engine_info(running: RunningImage) -> Inspection:
+    """Returns the `/info` of the engine of the container `running`. The result is empty if the engine refuses."""
+    try:
+        return mapping(asyncio.run(running.engine.get("/info")))
+    except Refused as error:
+        logger.debug("%s doesn't describe itself: %s", running.engine.name, error.code)
+        return {}
+
+
 def config_of(inspection: Inspection) -> Inspection:
     return mapping(inspection.get("Config"))
 
@@ -82,8 +91,8 @@ def wait_for_engine(running: RunningImage) -> None:
 
 def flush_storage(running: RunningImage) -> None:
     """Writes an engine's storage to disk. Engines don't sync new layers, so a power cut could leave their files empty."""
-    with log_and_ignore(logger, "syncing an engine's storage", UpdateError, Refused):
-        folder = mapping(asyncio.run(running.engine.get("/info"))).get("DockerRootDir")
+    with log_and_ignore(logger, "syncing an engine's storage", UpdateError):
+        folder = engine_info(running).get("DockerRootDir")
         if folder:
             run_tool(["sync", "-f", str(folder)])
 

@@ -57,6 +57,7 @@ HOLD_BACKS = {
     "container: restart": edit(restart="always"),
     "container: working_dir": edit(working_dir="/www"),
     "container: healthcheck": edit(healthcheck={"test": ["CMD", "hunter2"]}),
+    "container: hostname, dns": edit(hostname="hunter2", dns=["127.0.0.2"]),
     "container: tmpfs": edit(tmpfs=["/data"]),
     "container: container name": edit(container_name="store"),
     "running container: container name": label(f"{COMPOSE}container-number", "1"),
