@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import json
 import logging
 import os
@@ -48,6 +49,8 @@ KEPT_STATE = frozenset(
     }
 )
 """The entries of a node's folder that are kept. Others, such as `unconfirmed` and `jobs`, can hold commands."""
+DISPOSABLE_STATE = ("run", "spawned.json", "looked.at", "console.log", ".packages")
+"""The entries that `qd` itself creates in the state folder. They are deleted without a notice."""
 MESH_FILES = ("mesh.key", "identity_ed25519", "identity_ed25519.pub", "seeds")
 """The files of a mesh that are kept. They give only membership, which the agent's user already had."""
 KEY_LISTS = ("authorized_operators", "authorized_meshes")
@@ -67,10 +70,11 @@ def reclaim_home(root: Path, copy: Path, mesh: str, node: str, operators_genesis
     genesis = _trusted_genesis(home, saved, mesh, operators_genesis)
 
     node_folder = home.node_dir(mesh, node)
-    kept = {home.config, root / UNTRUSTED, root / "lost+found"}
-    other_nodes = {key.parent for key in home.state.glob("*/*/identity_ed25519")} - {node_folder}
-    unknown = set(root.iterdir()) - kept - {home.state, home.run}
-    notices = _set_aside(other_nodes | unknown, root)
+    parents = {root, home.state, node_folder.parent}
+    kept = {home.config, root / UNTRUSTED, *(folder / "lost+found" for folder in parents)}
+    disposable = {home.run, *(home.state / name for name in DISPOSABLE_STATE)}
+    entries = {path for folder in parents if folder.is_dir() for path in folder.iterdir()}
+    notices = _set_aside(entries - parents - kept - disposable - {node_folder}, root)
     kept |= {node_folder / name for name in KEPT_STATE}
     kept.update(node_folder.glob("daemons/*/log*"))
     _keep_only(root, kept | unchanged_state(home.state, copy))
@@ -129,8 +133,18 @@ def _set_aside(paths: set[Path], root: Path) -> list[str]:
     names = sorted(str(path.relative_to(root)) for path in paths)
     for name in names:
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
-        (root / name).rename(folder / name)
+        _move(root / name, folder / name)
     return [f"moved {some_names(names)} to {folder}, because the read-only agent could have changed them"]
+
+
+def _move(source: Path, target: Path) -> None:
+    """Moves a path, also out of a state folder that has its own disk. Raises OSError for a mount point."""
+    try:
+        source.rename(target)
+    except OSError as error:
+        if error.errno != errno.EXDEV or source.is_mount():
+            raise
+        shutil.move(source, target)
 
 
 def _keep_only(folder: Path, kept: set[Path]) -> None:

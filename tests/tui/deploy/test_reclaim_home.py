@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import shutil
 import sqlite3
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -101,7 +103,7 @@ def test_other_nodes_and_the_admins_files_are_set_aside(home: Home, tmp_path: Pa
     (notice,) = reclaim(tmp_path)
 
     (folder,) = (tmp_path / "home/untrusted").iterdir()
-    assert f"backup.tar, state/shop/nas to {folder}" in notice
+    assert f"backup.tar, state/shop to {folder}" in notice
     assert all((folder / name).read_text() == name for name in names)
     assert not any(path.exists() for path in paths)
 
@@ -153,3 +155,21 @@ def test_identity_survives_a_backup_with_hard_links(
     reclaim(tmp_path)
 
     assert (key.read_text(), key.stat().st_nlink) == ("key", 1)
+
+
+@pytest.mark.parametrize("has_own_disk", [False, True])
+def test_admins_files_in_the_state_folder_are_set_aside(
+    home: Home, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_own_disk: bool
+) -> None:
+    names = ("state/backup.tar", "state/lab/notes/todo")
+    for name in (*names, "state/lost+found/1"):
+        write(tmp_path / "home" / name, "mine")
+    if has_own_disk:
+        monkeypatch.setattr(os, "rename", Mock(side_effect=OSError(errno.EXDEV, "cross-device link")))
+
+    (notice,) = reclaim(tmp_path)
+
+    (folder,) = (tmp_path / "home/untrusted").iterdir()
+    assert "state/backup.tar, state/lab/notes" in notice
+    assert [(folder / name).read_text() for name in names] == ["mine", "mine"]
+    assert (home.state / "lost+found/1").exists()
