@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import os
 import re
 from collections.abc import AsyncIterator, Mapping
 from pathlib import Path
@@ -43,6 +44,9 @@ class EngineRefused(Refused):
 
     def __init__(self, engine: str, status: int, message: str) -> None:
         cause = error_cause(message) if message else f"HTTP status {status}"
+        # An engine explains its own refusals, so one without a message comes from a proxy.
+        if status == 403 and not message and os.environ.get("DOCKER_HOST"):
+            cause += " from the proxy in DOCKER_HOST; remove that variable with `systemctl edit quarterdeck`"
         super().__init__("unknown" if status == 404 else "failed", f"{engine}: {cause}")
         self.status = status
         self.message = message

@@ -8,7 +8,7 @@ from unittest.mock import Mock, patch
 
 import pytest
 
-from agent.host.services.containers.docker_api import HEAD_MAX_BYTES, DockerApi
+from agent.host.services.containers.docker_api import HEAD_MAX_BYTES, DockerApi, EngineRefused
 from discovery.errors import Unreachable
 
 OK = b"HTTP/1.1 200 OK\r\n"
@@ -51,3 +51,11 @@ def test_response_truncated_at_any_byte_is_an_error(response: bytes) -> None:
 def test_malformed_head_is_an_error(response: bytes) -> None:
     with pytest.raises(Unreachable, match="does not speak HTTP"):
         get(response)
+
+
+def test_refusal_of_a_proxy_names_the_variable(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("DOCKER_HOST", "unix:///run/engine-proxy/podman.sock")
+    assert "proxy in DOCKER_HOST" in str(EngineRefused("podman", 403, ""))
+    assert "DOCKER_HOST" not in str(EngineRefused("podman", 403, "denied by the registry"))
+    monkeypatch.delenv("DOCKER_HOST")
+    assert "DOCKER_HOST" not in str(EngineRefused("podman", 403, ""))
