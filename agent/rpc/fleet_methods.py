@@ -249,7 +249,9 @@ def _likely_change(row: Mapping[str, object], changes: list[RelatedChange]) -> s
     failure = decode_row(ListedFailure, row)
     if failure.source == "boot":
         return None
-    return likely_cause(changes, failure.at_ms, failure.target or "", failure.reason or "")
+    return likely_cause(
+        changes, failure.at_ms, failure.target or "", failure.reason or "", is_guest=failure.source == "guest"
+    )
 
 
 def _valid_rows(spec: ListSpec, response: Mapping[str, object], key: str, overrides: Row) -> list[Row]:

@@ -139,8 +139,11 @@ class _Lookups:
     async def _recent_change(self) -> list[str]:
         began_ms = await self._failure_began_ms()
         query = Query(nodes=(self._node_id,), since_ms=max(0, began_ms - RELATED_WINDOW_MS), brief=True)
+        service = await self._service() if is_about_service(self._alert) else None
         return change_lines(
-            await self._rows(CHANGES, query), msgspec.structs.replace(self._alert, began_ms=began_ms)
+            await self._rows(CHANGES, query),
+            msgspec.structs.replace(self._alert, began_ms=began_ms),
+            is_guest=service is not None and service.kind == "guest",
         )
 
     async def _failure_began_ms(self) -> int:

@@ -37,7 +37,7 @@ def is_about_service(alert: Alert) -> bool:
     return alert.subject != alert.node and (alert.cause == DAEMON or alert.state == FAILED)
 
 
-def change_lines(changes: Sequence[Row], alert: Alert) -> list[str]:
+def change_lines(changes: Sequence[Row], alert: Alert, *, is_guest: bool = False) -> list[str]:
     """Returns the line about the change of a host that may have caused an alert."""
     kinds = _kinds_that_cause(alert)
     related = (decode_row(RelatedChange, row) for row in changes)
@@ -46,7 +46,9 @@ def change_lines(changes: Sequence[Row], alert: Alert) -> list[str]:
     )
     service = alert.subject if is_about_service(alert) else ""
     error = alert.text if alert.state not in STATE_PHRASES else ""
-    hint = likely_cause(rows, alert.began_ms, service, error, is_hardware=alert.state == FAILING)
+    hint = likely_cause(
+        rows, alert.began_ms, service, error, is_hardware=alert.state == FAILING, is_guest=is_guest
+    )
     return [f"Changed: {hint}"] if hint else []
 
 

@@ -246,6 +246,7 @@ def _base_problem(row: AnyService, is_unhealthy: bool, last_error: str | None) -
         is_current=row.state not in ("starting", "restarting"),  # A starting service may fail again.
         wait_s=_grace_period_s(row),
         is_ignored=_is_ignored(row),
+        is_guest=row.kind == "guest",
         moves=row.kind == "daemon",
         serves=tuple(port_key(row.node_id, port) for port in ports),
         depends_on=_dependency_keys(row),

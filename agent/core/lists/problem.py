@@ -74,6 +74,8 @@ class Problem(NamedTuple):
     """The status text to use after a count of objects, if `status` would be ungrammatical there."""
     retry_ms: float | None = None
     """Time until the failed action is retried."""
+    is_guest: bool = False
+    """True for a virtual machine or system container, which few changes of its host can affect."""
 
     # --- in messages
     state: str = ""

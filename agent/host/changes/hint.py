@@ -23,6 +23,8 @@ ROUNDED_MS = 500
 """Tolerance for comparing change and failure times, because failure times are rounded to the second."""
 IMAGE_LATE_MS = 30_000
 """A new image is dated when the agent notices it, which can be this long after its container first crashed."""
+GUEST_LATE_MS = 25_000
+"""A guest's failure may be dated when the agent notices it, which can be this long after the guest stopped."""
 NON_SERVICE_FILES = re.compile(
     r"^/etc/(profile|bash|zsh|vim|nano|inputrc|motd|update-motd|issue|skel/|logrotate)"
 )
@@ -91,6 +93,11 @@ def _is_related(row: RelatedChange, service: str, error: str) -> bool:
     return len(service_name) >= NAME_CHARS_MIN and service_name in str(row.text).lower()
 
 
+def _names_guest(row: RelatedChange, guest: str) -> bool:
+    """Returns True if a change names a guest. A package or image of the same name isn't part of the guest."""
+    return row.kind in ("file", "copy", "command") and _has_word(str(row.text), guest)
+
+
 def _is_own_unit(unit: str, service: str, error: str) -> bool:
     """Returns True for the service's unit, template, socket or timer, and for a unit that the error names."""
     if service:
@@ -134,6 +141,7 @@ def likely_cause(
     error: str = "",
     *,
     is_hardware: bool = False,
+    is_guest: bool = False,
 ) -> str | None:
     """Describes the likeliest cause of a problem that began at `at_ms`. Returns None if no change qualifies.
 
@@ -146,14 +154,16 @@ def likely_cause(
     for row in rows:
         if not row.text or is_bookkeeping(row) or _is_harmless(row):
             continue
-        is_related = _is_related(row, service, error)
+        is_related = _names_guest(row, service) if is_guest else _is_related(row, service, error)
+        if is_guest and not is_related and row.kind == "command" and " guest:" in str(row.subject):
+            continue  # Stopping one guest doesn't crash another.
         before_ms = at_ms - row.at_ms
         early_ms: int | None
         if is_related:
             late_ms = _dating_error_ms(row.kind)
             early_ms = RELATED_WINDOW_MS
         else:
-            late_ms = 0
+            late_ms = -GUEST_LATE_MS if is_guest else 0
             early_ms = UNRELATED_WINDOW_MS if is_hardware else _unrelated_window_ms(row, service, error)
         if early_ms is not None and -late_ms <= before_ms <= early_ms:
             rank = (row.kind != "command", is_related, row.at_ms)

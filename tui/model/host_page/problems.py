@@ -179,10 +179,12 @@ def _likely_change(host: HostState, problem: Problem, newest_ms: float) -> str:
     if not problem.daemons or problem.rank == Rank.NOTE:
         return ""
     began_ms = round(newest_ms - (problem.since_ms or newest_ms))
-    return _change_hint(host, began_ms, problem.subject, problem.reason or "")
+    return _change_hint(host, began_ms, problem.subject, problem.reason or "", is_guest=problem.is_guest)
 
 
-def _change_hint(host: HostState, began_ms: int = 0, service: str = "", error: str = "") -> str:
+def _change_hint(
+    host: HostState, began_ms: int = 0, service: str = "", error: str = "", *, is_guest: bool = False
+) -> str:
     """Returns a `Changed: …` line about the change on the host that likely caused a problem; empty if none.
 
     `began_ms` is when the problem began, relative to the start of the host's newest problem. Earlier times are
@@ -196,7 +198,7 @@ def _change_hint(host: HostState, began_ms: int = 0, service: str = "", error: s
         for change in changes
         if change.kind not in ("", "boot")
     ]
-    hint = likely_cause(dated, began_ms, service, error)
+    hint = likely_cause(dated, began_ms, service, error, is_guest=is_guest)
     return f"Changed: {clean(hint)}" if hint else ""
 
 

@@ -110,3 +110,19 @@ def test_image_that_was_noticed_after_the_first_crash_is_the_cause() -> None:
 
 def test_pause_is_not_blamed_on_a_change() -> None:
     assert likely_cause([change("stop app", 180, "command")], 1_000_000, "app", "paused on its host") is None
+
+
+@pytest.mark.parametrize(
+    ("row", "is_named"),
+    [
+        (change("dnsmasq-base", 120, "package"), False),
+        (change("/etc/dnsmasq.conf", 120), False),
+        (change("stop guest:nas", 40, "command"), False),
+        (change("stop unit:db.service", 15, "command"), False),
+        (change("/etc/libvirt/qemu/dns.xml", 120), True),
+        (change("restart guest:dns", 5, "command"), True),
+        (change("lxcfs", 40, "package"), True),
+    ],
+)
+def test_failed_guest_is_blamed_only_on_a_change_that_names_it_or_surely_came_first(row, is_named):
+    assert bool(likely_cause([row], 1_000_000, "dns", is_guest=True)) == is_named
