@@ -25,6 +25,7 @@ from agent.images import IMAGES_FOLDER, LAST_CHECK_KEY
 from agent.images.running import RunningImage, running_images
 from agent.images.schedule import Moment, is_check_due, start_delay_s
 from agent.images.tag_checks import TagCheck, TagChecks, image_state, load_checks, merge_check, store_checks
+from agent.images.update.records import with_previous_versions
 from agent.process.event_log import wall_ms
 from agent.process.masking import Source, mask
 from agent.process.process_id import boot_id
@@ -105,6 +106,8 @@ class ImageWatch:
                 project=image.project,
                 service=image.service,
                 image=image.image,
+                version=image.version or None,
+                previous=image.previous_version or None,
                 state=state,
                 checked_at_ms=check.at_ms if check else None,
                 # The processes that run checks know the registry logins, but not the mesh's secrets.
@@ -126,7 +129,9 @@ class ImageWatch:
             for engine in engines:
                 reading = previous.get(engine.socket, Reading(engine.name, []))
                 self._engines[engine.socket] = reading
-                refreshes.append(reading.refresh(partial(_read_engine, engine, reading), wait_s))
+                refreshes.append(
+                    reading.refresh(partial(_read_engine, self._folder, engine, reading), wait_s)
+                )
             await asyncio.gather(*refreshes)
             self._discovery.succeed(notes)
 
@@ -174,8 +179,9 @@ class ImageWatch:
             self._unstored = {}
 
 
-async def _read_engine(engine: DockerApi, reading: Reading[list[RunningImage]]) -> None:
-    reading.succeed(await running_images(engine))
+async def _read_engine(folder: Path, engine: DockerApi, reading: Reading[list[RunningImage]]) -> None:
+    images = await running_images(engine)
+    reading.succeed(await with_previous_versions(folder, images))
 
 
 def _now() -> Moment:

@@ -15,10 +15,12 @@ from agent.host.services.containers.container_inspection import Container, inspe
 from agent.host.services.containers.container_state import mapping
 from agent.host.services.containers.docker_api import DockerApi
 from agent.images.reference import ImageReference, parse_reference
+from agent.process.masking import Source, mask
 from discovery.errors import Refused
 
 Origin = Literal["registry", "pinned", "local"]
 CONCURRENT_INSPECTIONS = 8
+VERSION_CHARS = 30
 RUNNING_STATES = ("running", "paused", "restarting")
 
 
@@ -39,6 +41,9 @@ class RunningImage(msgspec.Struct, frozen=True, kw_only=True):
     """The digests under which registries have served this image."""
     platform: str = ""
     """For example `linux/amd64`; empty if the engine has dropped the image."""
+    version: str = ""
+    previous_version: str = ""
+    """The version to which a rollback would return. Only the list of images sets this field."""
     may_change_engine: bool = True
     """False on a read-only host, where a check may only read from the engine."""
 
@@ -106,9 +111,21 @@ async def describe_image(container: Container, image: Mapping[str, object]) -> R
         image=container.image_name or "",
         image_id=str(container.details.get("Image") or ""),
         origin=await _origin(container, image),
+        version=version_of(image),
         digests=repo_digests(image),
         platform="/".join(str(part) for part in platform if part),
     )
+
+
+def short_id(digest: str) -> str:
+    return digest.rpartition(":")[2][:12]
+
+
+def version_of(image: Mapping[str, object]) -> str:
+    """Returns an image's version label, or else its short id. The result is empty for a missing image."""
+    labels = mapping(mapping(image.get("Config")).get("Labels"))
+    version = labels.get("org.opencontainers.image.version") or short_id(str(image.get("Id", "")))
+    return mask(Source.CONTAINER_STATE, str(version), max_chars=VERSION_CHARS)
 
 
 def repo_digests(image: Mapping[str, object]) -> tuple[str, ...]:

@@ -20,6 +20,7 @@ from agent.exec.remote_command import RemoteCommand
 from agent.jobs.gate_conditions import NAMES_MAX, UnmetCondition, unmet_text
 from agent.jobs.health_gate import HealthGate
 from agent.jobs.host_reboot import find_reboot_command, reboot_reason, run_quietly, with_cause
+from agent.jobs.image_jobs import recovered_by
 from agent.jobs.image_turn import ImageTurn
 from agent.jobs.job_state import (
     REASON_CHARS,
@@ -113,6 +114,7 @@ class HostTurn:
             except OSError as error:
                 self._fail("refused", str(error))
             if self.tracker.ended and job.args.images is not None:
+                await self._images.record_working_services()
                 self.state.output = last_lines((await self._images.final_output()).encode())
             self.state.turn_from_ms = self.state.turn_from_ms or wall_ms()
             try:
@@ -134,8 +136,9 @@ class HostTurn:
         # The reason isn't logged, because it can quote a program's output.
         logger.debug("job %s: stage %s failed (result code %s)", self.state.job, self.state.stage, result)
         end = f"; it stays drained until `qd resume {self._context.name}`" if self._is_drained else ""
-        if self.state.failed_turn is not None and self.state.stage == "check":
-            end = f"; it must also recover from the failed job {self.state.failed_turn.job}{end}"
+        earlier = self.state.failed_turn
+        if earlier is not None and self.state.stage == "check" and not self._was_recovered(earlier.job):
+            end = f"; it must also recover from the failed job {earlier.job}{end}"
         if self.state.restarted:
             end = f"; restarted: {some_names(self.state.restarted, 3)[: REASON_CHARS // 5]}{end}"
         if self.state.packages:
@@ -145,6 +148,10 @@ class HostTurn:
         self.state.stage = "failed"
         self.state.result = result
         self.state.reason = reason[: REASON_CHARS - len(end)] + end
+
+    def _was_recovered(self, job_id: str) -> bool:
+        jobs = self.tracker.jobs()
+        return job_id in jobs and recovered_by(jobs, job_id) is not None
 
     @property
     def _is_drained(self) -> bool:

@@ -74,9 +74,14 @@ def _covered_services(step: HostStep) -> list[str]:
         return []
     if step.stage != "failed":
         return step.images.affected
+    return named_in(step.reason or "", step.images.affected)
+
+
+def named_in(reason: str, names: list[str]) -> list[str]:
+    """Returns those of the services `names` that the reason of a failure mentions."""
     # A Quadlet's unit and container are one service. Podman's default name for the container is `systemd-UNIT`.
-    named = {_quadlet_stem(word) for word in re.findall(r"[\w.@-]+", step.reason or "")}
-    return [name for name in step.images.affected if _quadlet_stem(name) in named]
+    named = {_quadlet_stem(word) for word in re.findall(r"[\w.@-]+", reason)}
+    return [name for name in names if _quadlet_stem(name) in named]
 
 
 def _quadlet_stem(name: str) -> str:

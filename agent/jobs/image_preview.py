@@ -29,7 +29,7 @@ async def preview_images(node_folder: Path, request: ImagePlanRequest) -> ImageP
         raise Refused("failed", str(error)) from error
     if plan.error is not None:
         raise Refused("failed", plan.error)
-    changes = {change.service.key: change.versions for change in plan.changes}
+    changes = {change.service.key: change.effect for change in plan.changes}
     return ImagePlan(changes=changes, held=plan.held, unmatched=plan.unmatched, notes=plan.notes)
 
 

@@ -15,10 +15,11 @@ from agent.context.node_context import NodeContext
 from agent.core.ops.job_args import SHORT_CHARS
 from agent.exec.remote_command import RemoteCommand
 from agent.images import IMAGES_FOLDER
-from agent.images.update.plan import PLAN_FILE, REQUEST_FILE, UpdatePlan, UpdateRequest
+from agent.images.update.plan import PLAN_FILE, REQUEST_FILE, Service, UpdateError, UpdatePlan, UpdateRequest
+from agent.images.update.records import record_working
 from agent.jobs.gate_conditions import UnmetCondition, unmet_text
 from agent.jobs.health_gate import HealthGate
-from agent.jobs.image_jobs import passed_digests
+from agent.jobs.image_jobs import named_in, passed_digests
 from agent.jobs.image_preview import require_real_engines
 from agent.jobs.job_state import IMAGES_MAX, ImageReport
 from agent.jobs.turn_commands import TurnCommands
@@ -27,11 +28,13 @@ from agent.jobs.turn_tracker import TurnTracker
 from agent.patches.package_state import join_messages, load
 from agent.process.system.disk_threads import write_in_order
 from agent.process.system.small_files import write_file
+from discovery.error_log import log_and_ignore
 from discovery.identity import id_text
 from discovery.wording import some_names
 
 logger = logging.getLogger(__name__)
 
+_ADVICE = "to go back:"
 BROKEN_S = 30.0
 """Time in which an updated service may recover from a crash or failed health check, as while its database starts."""
 
@@ -108,7 +111,7 @@ class ImageTurn:
                 if job.args.images.rollback:
                     state.ports.pop(key, None)  # the previous image needn't have the ports of the newer one
             state.switched = list(dict.fromkeys([*state.switched, *keys]))
-            state.switched_names = sorted({*state.switched_names, *service.names})
+            state.switched_names = sorted({*state.switched_names, *service.names, *service.containers})
         state.images = msgspec.structs.replace(
             state.images,
             services=_merged(state.images.services, [change.service.key for change in plan.changes]),
@@ -146,6 +149,30 @@ class ImageTurn:
             state.status = status
             state.image_notes.append(f"the result was not recorded: {error}")
 
+    async def record_working_services(self) -> None:
+        """After some updated services have failed the health gate, records that the images of the others work.
+
+        The others keep running, and may migrate their data, so a later rollback must not skip their images.
+        """
+        state = self._state
+        if state.stage != "failed" or state.image_work != "switched":
+            return
+        with log_and_ignore(logger, "recording the images that work", TurnFailed, UpdateError, OSError):
+            broken = [condition.name for condition in await self._health.broken(state.switched)]
+            # The advice after the gate's own reason can name services that work.
+            gate_reason = (state.reason or "").partition(_ADVICE)[0]
+            blame = " ".join([gate_reason, *broken])
+            services = [change.service for change in self._plan().changes]
+            working = [service.key for service in services if not self._is_named(service, blame)]
+            logger.debug("job %s: %d of %d services aren't blamed", state.job, len(working), len(services))
+            # If the gate blames none, as for a failed URL check, any of them may be the cause.
+            if 0 < len(working) < len(services):
+                await write_in_order(record_working, self._context.folder.path / IMAGES_FOLDER, working)
+
+    def _is_named(self, service: Service, text: str) -> bool:
+        names = [service.unit or service.key, *service.containers]
+        return bool(named_in(text, [*names, *self._health.alert_names(names)]))
+
     async def final_output(self) -> str:
         """Returns the job's output so far with the hold-backs and, after a failure, the log of a broken service."""
         state = self._state
@@ -154,6 +181,9 @@ class ImageTurn:
             log = await self._health.log_of_broken(state.switched)
             if log:
                 lines = [state.output, *log]
+            if state.image_work == "switched" and state.images and len(state.images.services) > 1:
+                # The reason names only the broken services. This line is last, because long output loses its start.
+                lines.append(state.image_summary or "")
         return "\n".join(filter(None, lines))
 
     def failure_advice(self, job: Job, reason: str) -> str | None:
@@ -164,7 +194,7 @@ class ImageTurn:
         services = [change.service for change in plan.changes if change.service.key in plan.begun]
         named = [each for each in services if any(name in reason for name in (each.key, *each.containers))]
         targets = " ".join(f"{self._context.name}/{service.key}" for service in (named or services)[:3])
-        return f"to go back: `qd images rollback {targets}`"
+        return f"{_ADVICE} `qd images rollback {targets}`"
 
     def result_text(self) -> str | None:
         return join_messages(self._state.image_summary, *self._state.image_notes)

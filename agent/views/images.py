@@ -43,6 +43,10 @@ class ImageRow(ListRow[ListedImage]):
             f"{self.node}/{self.name} runs {row.image}",
             row.reason or MEANINGS.get(row.state, row.state),
         ]
+        if row.version:
+            clauses.insert(1, f"version {row.version}")
+        if row.previous:
+            clauses.append(f"can be rolled back to {row.previous}")
         if row.checked_at_ms is not None:
             clauses.append(f"checked {formatting.date(row.checked_at_ms)}")
         return "; ".join(clauses)
@@ -68,6 +72,8 @@ VIEW: PolledView[ImageRow] = list_view(
     field("state", "", (7,), 0, cell=STATES.cell),
     field("checked_at_ms", priority=6, role="soft"),
     or_blank(field("reason", "", (24, 50, 400), 1, cut=shorten, grows=(3, 7))),
+    field("version", "", (7, 30), 3, grows=(4,)),
+    field("previous", "", (8, 30), 5, grows=(6,)),
     model=lambda: PolledRows(ImageRow),
     order=_sort_key,
     lead=_lead,

@@ -220,6 +220,8 @@ def test_bad_image_stops_at_the_first_host_alerts_once_and_is_rolled_back(
     lab.registry.release("app", 4, mode)
     assert "`qd images rollback web-1/shop/app`" in images(lab, "update", *NAMES, *FAST, status=5)
     assert list(map(version, lab.hosts)) == ["4", "2"]
+    listed = lab.images()["web-1/shop-app-1"]
+    assert (listed["version"], listed["previous"]) == ("4", "2")
     phone.wait_for(log_line)
     if mode == "crash":
         time.sleep(45)  # until `service failed` would have fired

@@ -24,6 +24,8 @@ class ListedImage(Listed, frozen=True, kw_only=True):
     checked_at_ms: Annotated[int | None, Doc("when its tag was last checked")] = None
     reason: Annotated[str | None, Doc("why the state is unknown")] = None
     service: Annotated[str | None, Doc("its service in the project")] = None
+    version: Annotated[str | None, Doc("version label of the running image, or else its id")] = None
+    previous: Annotated[str | None, Doc("the version to which `qd images rollback` would return")] = None
     node_id: NodeId = None
 
 

@@ -76,8 +76,15 @@ class Change(msgspec.Struct, frozen=True, kw_only=True):
     versions: str = ""
     """The old and new version for display, such as `1.4 → 1.5`."""
 
+    @property
+    def effect(self) -> str:
+        """The versions, and the other services that this change interrupts."""
+        if not self.companions:
+            return self.versions
+        return f"{self.versions} (recreating {', '.join(self.companions)} with it)"
+
     def __str__(self) -> str:
-        return f"{self.service.key} {self.versions}"
+        return f"{self.service.key} {self.effect}"
 
 
 class UpdatePlan(msgspec.Struct, kw_only=True):

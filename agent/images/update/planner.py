@@ -9,9 +9,8 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from agent.core.ops.job_args import selects_service
-from agent.host.services.containers.container_state import mapping
 from agent.images.check import check_tags
-from agent.images.running import RunningImage, repo_digests
+from agent.images.running import RunningImage, repo_digests, short_id, version_of
 from agent.images.tag_checks import TagChecks, store_checks
 from agent.images.update.engines import (
     Inspection,
@@ -23,16 +22,14 @@ from agent.images.update.engines import (
 )
 from agent.images.update.inventory import FoundService, find_services
 from agent.images.update.plan import Change, UpdateError, UpdatePlan, UpdateRequest
-from agent.images.update.records import SavedImage, load_records, short_id, store_records
+from agent.images.update.records import SavedImage, load_records, store_records
 from agent.images.update.safety import SafetyChecks, require_compatible
-from agent.process.masking import Source, mask
 from discovery.wording import some_names
 
 logger = logging.getLogger(__name__)
 
 TagGroup = Sequence[FoundService]
 """The services that use one tag in one engine. Moving the tag affects all of them, so they are updated or held together."""
-VERSION_CHARS = 30
 
 
 class Planner:
@@ -70,10 +67,25 @@ class Planner:
         selected = {}
         for pattern in self._request.patterns:
             matches = {key: found for key, found in self._services.items() if self._selects(pattern, found)}
+            if not matches and not self._request.is_window:
+                # `qd images` lists containers. A window must not take one for a project that this host lacks.
+                matches = {
+                    key: found for key, found in self._services.items() if _has_container(found, pattern)
+                }
             if not matches:
-                self._plan.unmatched.append(pattern)
+                self._report_unmatched(pattern)
             selected.update(matches)
         return selected
+
+    def _report_unmatched(self, pattern: str) -> None:
+        self._plan.unmatched.append(pattern)
+        if not self._request.rollback:
+            return
+        members = [
+            key for key, found in self._services.items() if selects_service([pattern], found.service.names)
+        ]
+        if members:
+            self._plan.notes.append(f"a rollback takes single services: {some_names(members, 6)}")
 
     def _selects(self, pattern: str, found: FoundService) -> bool:
         if not self._request.rollback:
@@ -106,6 +118,10 @@ class Planner:
         previous = find_image(found.service.image, previous_id)
         if not previous:
             raise UpdateError(f"its previous image {short_id(previous_id)} was removed from the host")
+        if _is_rolled_back(found):
+            logger.debug("%s needs no rollback", found.key)
+            self._plan.notes.append(f"{found.key} is already rolled back to {version_of(previous)}")
+            return
         self._safety.require_recreatable(found)
         current = find_image(found.service.image, found.service.image.image_id)
         if current:  # the user may have installed this image by hand
@@ -119,6 +135,10 @@ class Planner:
             versions=_versions(current, previous),
         )
         self._plan.changes.append(change)
+        if len(record.unproven_ids) > 1:
+            self._plan.notes.append(
+                f"{found.key} goes back more than one update, because the earlier update failed too"
+            )
         abandoned = {record.change.digest, record.change.new_id, *record.unproven_ids, *found.images}
         abandoned.update(repo_digests(current))
         self._plan.rolled_back += sorted(abandoned - {"", previous_id, *repo_digests(previous)})
@@ -231,7 +251,7 @@ class Planner:
             digest=digest,
             companions=self._safety.companions_of(found),
             must_be_healthy=not found.is_unhealthy,
-            versions=f"→ {found.service.image.image}@{digest[:19]}",
+            versions=_expected_versions(found, digest),
         )
         if found.record is None or not _runs_failed_image(found):
             return change
@@ -278,9 +298,18 @@ class Planner:
             old = found.image or find_image(change.service.image, change.previous_id)
             if found.unfinished is None and all(_is_identical(each, new) for each in found.images.values()):
                 identical_ids += list(found.images)
+                self._plan.notes.append(
+                    f"unchanged: {found.key}: its new image is identical on this architecture"
+                )
                 continue
             require_compatible(old or new, new)
-            completed.append(replace(change, new_id=str(new["Id"]), versions=_versions(old, new)))
+            previous_id = change.previous_id
+            if found.unfinished and _is_identical(old, new):  # an earlier attempt has installed the image
+                previous_id = found.unfinished.change.previous_id
+                old = find_image(change.service.image, previous_id)
+            completed.append(
+                replace(change, previous_id=previous_id, new_id=str(new["Id"]), versions=_versions(old, new))
+            )
 
         # With these facts, `qd images` is right after the update without another check.
         tag_key = changes[0].service.image.tag_key
@@ -294,6 +323,20 @@ class Planner:
 def _exists(found: FoundService) -> bool:
     """Returns False for a service that its user has removed. A Quadlet also has no container after a failed update."""
     return bool(found.containers) or (found.service.unit is not None and found.unfinished is not None)
+
+
+def _has_container(found: FoundService, name: str) -> bool:
+    return found.service.files is not None and _exists(found) and name in found.service.containers
+
+
+def _is_rolled_back(found: FoundService) -> bool:
+    """Returns True if a service's last change is a rollback that has passed, and that nothing has undone."""
+    assert found.record is not None
+    change = found.record.change
+    if change.digest or found.unfinished or not found.is_running:
+        return False
+    tagged = find_image(found.service.image, found.service.image.image)
+    return {tagged.get("Id"), *found.images} == {change.previous_id}
 
 
 def _runs(found: FoundService, digest: str | None) -> bool:
@@ -316,10 +359,19 @@ def _is_identical(old: Inspection, new: Inspection) -> bool:
     return old.get("Id") == new.get("Id") or (has_same_layers and config_of(old) == config_of(new))
 
 
+def _expected_versions(found: FoundService, digest: str) -> str:
+    """Describes an update before its download, when the new version's label is still unknown."""
+    image = found.service.image
+    if _runs(found, digest):
+        return f"{image.version} (already installed; only has to pass the health gate)"
+    return f"{version_of(found.image) or 'unknown'} → {image.image}@{digest[:19]}"
+
+
 def _versions(old: Inspection, new: Inspection) -> str:
-    """Returns `OLD → NEW` with the images' version labels if those differ, and otherwise with their ids."""
-    labels = [mapping(config_of(image).get("Labels")) for image in (old, new)]
-    versions = [str(each.get("org.opencontainers.image.version") or "") for each in labels]
-    if not all(versions) or versions[0] == versions[1]:
-        versions = [short_id(str(image.get("Id", "unknown"))) for image in (old, new)]
-    return " → ".join(mask(Source.CONTAINER_STATE, version, max_chars=VERSION_CHARS) for version in versions)
+    """Returns `OLD → NEW` with the images' versions if those differ, and otherwise with their ids."""
+    if old.get("Id") == new.get("Id"):
+        return f"{version_of(new)} (already installed)"
+    versions = [version_of(image) or "unknown" for image in (old, new)]
+    if versions[0] == versions[1]:
+        versions = [short_id(str(image.get("Id"))) for image in (old, new)]
+    return " → ".join(versions)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import logging
 import re
 from collections.abc import Iterable
 from pathlib import Path
@@ -10,8 +11,11 @@ from typing import Literal
 
 import msgspec
 
+from agent.images.running import RunningImage, inspect_image, short_id, version_of
 from agent.images.update.plan import Change, UpdateError
 from agent.process.system.small_files import sync_folder, write_file
+
+logger = logging.getLogger(__name__)
 
 RECORDS_FILE = "updates.json"
 ROLLED_BACK_MAX = 1000
@@ -23,7 +27,10 @@ class ServiceRecord(msgspec.Struct):
     phase: Phase
     """`switching` from before the tag moves until the new containers have started; `passed` after the health gate."""
     unproven_ids: list[str] = []
-    """Images that were installed since the service last passed the health gate. None becomes the previous image."""
+    """Images that were installed since the service last passed the health gate, and weren't seen working.
+
+    None of them becomes the previous image.
+    """
 
 
 class SavedImage(msgspec.Struct, frozen=True):
@@ -66,8 +73,33 @@ def store_records(folder: Path, records: Records) -> None:
     sync_folder(folder.parent)
 
 
-def short_id(digest: str) -> str:
-    return digest.rpartition(":")[2][:12]
+def record_working(folder: Path, keys: Iterable[str]) -> None:
+    """Records that services work with their new images, although another service has failed the health gate."""
+    records = load_records(folder)
+    for key in records.services.keys() & keys:
+        record = records.services[key]
+        record.unproven_ids = [each for each in record.unproven_ids if each != record.change.new_id]
+    store_records(folder, records)
+
+
+async def with_previous_versions(folder: Path, images: list[RunningImage]) -> list[RunningImage]:
+    """Sets `previous_version` for each container whose previous image is recorded, and is still on the host."""
+    try:
+        records = load_records(folder)
+    except (UpdateError, OSError) as error:
+        logger.debug("the previous images are unknown: %s", type(error).__name__)
+        return images
+    previous_ids = {
+        (name, record.change.service.image.image): record.change.previous_id
+        for record in records.services.values()
+        for name in record.change.service.containers
+    }
+    described = []
+    for image in images:
+        previous_id = previous_ids.get((image.name, image.image), image.image_id)
+        previous = {} if previous_id == image.image_id else await inspect_image(image.engine, previous_id)
+        described.append(msgspec.structs.replace(image, previous_version=version_of(previous)))
+    return described
 
 
 def _path_component(name: str) -> str:

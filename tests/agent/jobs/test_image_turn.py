@@ -72,6 +72,23 @@ def test_failed_update_mutes_neither_checks_nor_services_that_its_alert_omits(me
     assert len(host.manager.turns().services) == 3
     mesh.run(30)
     assert host.manager.turns() == Turns(services={(host.id, "shop-app")})
+    assert list(problems(mesh)[0].details[-2:]) == ["FATAL", "updated: shop/app 1 → bad, shop/cache 1 → 2"]
+
+
+@pytest.mark.parametrize(("next_release", "restored"), [("bad", "2"), ("2", "1")])
+def test_image_that_works_in_a_failed_job_becomes_the_previous_image(
+    mesh, host, registry, next_release, restored
+):
+    host.containers.add("shop/db", "db")
+    registry.release("db", "2")
+    registry.release("app", "bad")
+    mesh.play(UPDATE, seconds=45)
+    mesh.play(ROLLBACK, seconds=15)
+    registry.release("db", next_release)
+    mesh.play({"images": ImageArgs(["shop/db"])}, seconds=45)
+    assert "must also recover" not in host.result["reason"]
+    mesh.play({"images": ImageArgs(["shop/db"], rollback=True)}, seconds=15)
+    assert host.containers.versions() == {"shop-app": "1", "shop-db": restored}
 
 
 @pytest.mark.parametrize("end", ["cancel", "an hour"])

@@ -217,6 +217,7 @@ IMAGE_PLAN = {"changes": {}, "held": {}, "unmatched": [], "notes": []}
         ({"a": {"restriction": "read_only"}}, {}, False, 4, "read-only"),
         ({"c": {"level": 6}}, {}, False, 1, "c runs an older version"),
         ({}, {"unmatched": ["shop/app"]}, False, 2, "no such project"),
+        ({}, {"unmatched": ["shop/app"], "notes": ["single services"]}, True, 2, "single services"),
         ({}, {"held": {"shop/app": "no previous image"}}, True, 1, "no previous image"),
     ],
 )
@@ -229,13 +230,15 @@ def test_impossible_image_job_is_refused_before_it_starts(hosts, plan, rollback,
 
 def test_image_preview_names_changes_and_hold_backs_and_accepts_hosts_without_the_project():
     plans = {
-        "b": IMAGE_PLAN | {"changes": {"shop/app": "1 → 2"}, "held": {"shop/db": "pinned"}},
+        "b": IMAGE_PLAN
+        | {"changes": {"shop/app": "1 → 2", "shop/web": "3 → 4"}, "held": {"shop/db": "pinned"}},
         "c": IMAGE_PLAN | {"unmatched": ["shop"]},
     }
     operation = job("bc", image_fields({"b": ["shop"], "c": ["shop"]}, rollback=False))
     lines = prepare(operation, view_of({}), Details(image_plans=plans), HostChoice()).forecast.lines
     assert lines == (
         ("b", "updates shop/app 1 → 2"),
+        ("b", "updates shop/web 3 → 4"),
         ("b", "held back: shop/db: pinned"),
         ("c", "nothing to update"),
     )

@@ -39,7 +39,8 @@ def check_image_selection(
             )
             is_optional = pattern == ALL_SERVICES or (is_elsewhere and not job.is_named)
             if args.rollback:
-                raise Fail(USAGE, f"{host.name}/{pattern}: no such service; name one as HOST/PROJECT/SERVICE")
+                advice = "; ".join(plan["notes"]) or "name one as HOST/PROJECT/SERVICE"
+                raise Fail(USAGE, clean(f"{host.name}/{pattern}: no such service; {advice}"))
             if not is_optional:
                 advice = "; ".join(plan["notes"]) or f"see `qd images {host.name}`"
                 raise Fail(USAGE, clean(f"{host.name}/{pattern}: no such project or service; {advice}"))
@@ -48,16 +49,13 @@ def check_image_selection(
             raise Fail(FAILED, clean(f"{host.name}/{key}: {reason}; nothing was rolled back"))
 
 
-def image_effect(args: ImageArgs, plan: ImagePlan | None) -> str:
+def image_effects(args: ImageArgs, plan: ImagePlan | None) -> list[str]:
+    """Returns a line for each service that a host changes or holds back, followed by the host's notes."""
     if plan is None:
-        return "its changes are not known yet"
-    changes = ", ".join(f"{key} {versions}" for key, versions in plan["changes"].items())
+        return ["its changes are not known yet"]
+    verb = "rolls back" if args.rollback else "updates"
+    changes = [f"{verb} {key} {versions}" for key, versions in plan["changes"].items()]
     if not changes:
-        return "nothing to update"
-    return clean(f"rolls back {changes}" if args.rollback else f"updates {changes}")
-
-
-def image_remarks(plan: ImagePlan) -> list[str]:
-    """Returns a line for each service that a host holds back, and for each engine that the host can't read."""
+        changes = ["nothing to roll back" if args.rollback else "nothing to update"]
     held = [f"held back: {key}: {reason}" for key, reason in plan["held"].items()]
-    return [clean(text) for text in (*held, *plan["notes"])]
+    return [clean(text) for text in (*changes, *held, *plan["notes"])]

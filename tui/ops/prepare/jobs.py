@@ -17,7 +17,7 @@ from tui.exit_codes import UNREACHABLE, USAGE, Fail
 from tui.model.ops.blast_radius import Forecast, data_age_ms, forecast
 from tui.model.ops.job_plan import plan_text
 from tui.ops.prepare.forecasts import COMMAND_TEXTS, hosts_title
-from tui.ops.prepare.images import check_image_selection, image_effect, image_remarks
+from tui.ops.prepare.images import check_image_selection, image_effects
 from tui.ops.prepare.operations import Details, FleetView, JobOperation, Prepared
 
 TITLES = {
@@ -201,23 +201,24 @@ def _host_lines(
     job: JobOperation, hosts: Sequence[NodeRow], view: FleetView, details: Details
 ) -> tuple[tuple[str, str], ...]:
     """Returns the name of each host with the job's effect on that host."""
+    if job.images is not None:
+        plans = details.image_plans
+        return tuple(
+            (host.name, line) for host in hosts for line in image_effects(job.images, plans.get(host.id))
+        )
     host_ids = [host.id for host in hosts]
     drain = forecast(view.rows.values(), host_ids, "drain", now=view.now, daemons=details.daemons)
     lines = []
     for host, (_, drain_effect) in zip(hosts, drain.lines, strict=True):
-        effect = _host_effect(job, host, details)
+        effect = _host_effect(job, host)
         stops_daemons = job.options.drain and bool(host.daemons and host.daemons[0])
         if stops_daemons:
             effect += f"; {drain_effect}"
         lines.append((host.name, effect))
-        if host.id in details.image_plans:
-            lines += [(host.name, remark) for remark in image_remarks(details.image_plans[host.id])]
     return tuple(lines)
 
 
-def _host_effect(job: JobOperation, host: NodeRow, details: Details) -> str:
-    if job.images is not None:
-        return image_effect(job.images, details.image_plans.get(host.id))
+def _host_effect(job: JobOperation, host: NodeRow) -> str:
     if job.verb == "reboot":
         return "is offline while it reboots"
     if job.verb != "patch":

@@ -1,5 +1,7 @@
 """Tests which services an update or rollback holds back, and why."""
 
+import asyncio
+
 import pytest
 
 from agent.images.tag_checks import load_checks
@@ -7,6 +9,7 @@ from agent.images.update import compose_project, engines
 from agent.images.update.main import preview
 from agent.images.update.plan import UpdateError
 from agent.images.update.quadlet import is_same_command
+from agent.images.update.records import with_previous_versions
 from tests.agent.images.update.model_engine import COMPOSE, sha, tag_of
 
 
@@ -184,7 +187,9 @@ def test_preview_changes_nothing(engine):
 def test_release_for_another_architecture_restarts_nothing(engine):
     engine.add("shop/app", "app")
     engine.registry.release("app", "1", arm=2)
-    assert engine.update().changes == []
+    plan = engine.update()
+    assert plan.changes == []
+    assert plan.notes == ["unchanged: shop/app: its new image is identical on this architecture"]
     assert load_checks(engine.folder / "images")[tag_of("app")].identical_ids == (
         engine.named("shop-app")["Image"],
     )
@@ -233,3 +238,52 @@ def test_quadlet_that_is_gone_after_a_failed_update_does_not_block_its_tag(engin
     engine.registry.release("app", "3")
     engine.update("new")
     assert engine.versions() == {"new": "3"}
+
+
+def test_preview_and_result_name_companions_and_images_that_are_already_installed(engine):
+    engine.add("shop/app", "app")
+    engine.add("shop/side", "side", network_mode="service:app")
+    engine.registry.release("app", "2")
+    assert str(preview(engine.request()).changes[0]).startswith("shop/app 1 → registry.test/app")
+    engine.update(steps=["prepare", "switch"])
+    assert str(preview(engine.request()).changes[0]).startswith("shop/app 2 (already installed;")
+    assert str(engine.update().changes[0]) == "shop/app 1 → 2 (recreating shop/side with it)"
+
+
+def test_operator_can_name_a_container_and_a_second_rollback_changes_nothing(engine):
+    engine.add("shop/app", "app")
+    engine.registry.release("app", "2")
+    assert engine.update("shop-app", is_window=True).unmatched == ["shop-app"]
+    engine.update("shop-app")
+    assert engine.update("shop", rollback=True).notes == ["a rollback takes single services: shop/app"]
+    assert str(engine.update("shop-app", rollback=True).changes[0]) == "shop/app 2 → 1"
+    again = engine.update("shop/app", rollback=True)
+    assert (again.changes, again.notes) == ([], ["shop/app is already rolled back to 1"])
+    engine.stop("shop-app")
+    engine.update("shop/app", rollback=True)
+    assert engine.versions() == {"shop-app": "1"}
+
+
+def test_previous_version_is_listed_while_its_image_exists(engine):
+    def listed():
+        running = preview(engine.request()).changes[0].service.image
+        (image,) = asyncio.run(with_previous_versions(engine.folder / "images", [running]))
+        return image.version, image.previous_version
+
+    engine.add("shop/app", "app")
+    engine.registry.release("app", "2")
+    assert listed() == ("1", "")
+    (change,) = engine.update(steps=["prepare", "switch"]).changes
+    assert listed() == ("2", "1")
+    del engine.images[change.previous_id]
+    assert listed() == ("2", "")
+
+
+def test_rollback_warns_if_it_skips_an_image(engine):
+    engine.add("shop/app", "app")
+    for version, warns in (("2", False), ("3", True)):
+        engine.registry.release("app", version)
+        engine.update(steps=["prepare", "switch"])
+        assert (
+            "more than one update" in str(preview(engine.request("shop/app", rollback=True)).notes)
+        ) == warns
