@@ -6,6 +6,7 @@ import re
 from collections.abc import Iterator, Mapping
 
 from agent.chain.admin.admin_state import Job
+from agent.core.ops.job_args import selects_service
 from agent.jobs.job_state import HostStep, Progress, mute_limit_ms, stopped_by, turn_ms
 
 Jobs = Mapping[str, tuple[Job, Progress]]
@@ -25,6 +26,12 @@ def passed_digests(jobs: Jobs, job_id: str) -> dict[str, str]:
     return digests
 
 
+def unmatched_patterns(progress: Progress) -> list[str]:
+    """Returns the patterns that have selected nothing on any host of a job, and so are probably mistyped."""
+    by_host = [set(step.images.unmatched if step.images else ()) for step in progress.steps.values()]
+    return sorted(set.intersection(*by_host)) if by_host else []
+
+
 def recovered_by(jobs: Jobs, job_id: str) -> str | None:
     """Returns the id of the rollback or update that has repaired a failed image job's host; None if there is none.
 
@@ -35,20 +42,41 @@ def recovered_by(jobs: Jobs, job_id: str) -> str | None:
     if len(hosts) != 1 or any(step.packages for step in progress.steps.values()):
         return None
     failed = progress.steps[hosts[0]]
-    if failed.images is None or failed.drained:
+    if job.args.images is None or failed.drained:
         return None
-    for other_id, (_, other) in jobs.items():
+    for other_id, (other_job, other) in jobs.items():
         is_later = other.recorded_ms.get(failed.host, 0) > progress.recorded_ms.get(failed.host, 0)
-        if is_later and _has_passed_with(other.steps[failed.host], failed.images.services):
+        if is_later and _repairs(other_job, other.steps[failed.host], job, failed):
             return other_id
     return None
 
 
-def _has_passed_with(step: HostStep, services: list[str]) -> bool:
-    return (
-        step.stage == "done"
-        and step.images is not None
-        and not set(services).isdisjoint(step.images.services)
+def _repairs(job: Job, step: HostStep, failed_job: Job, failed: HostStep) -> bool:
+    """Returns True if a host's `step` has succeeded with the services of its earlier step `failed`."""
+    if step.stage != "done" or step.images is None:
+        return False
+    if failed.images is not None and failed.images.services:
+        return not set(failed.images.services).isdisjoint(step.images.services)
+    # The host failed before it had a plan, as in a download. The reason then has `SERVICE: CAUSE`, if any service.
+    if any(f" {key}: " in f" {failed.reason}" for key in step.images.services):
+        return True
+    has_read_registry = bool(step.images.digests)
+    return has_read_registry and _repeats_update(job, failed_job, failed.host)
+
+
+def _repeats_update(job: Job, earlier: Job, host: str) -> bool:
+    """Returns True if `earlier` only updates images, and `job` selects at least the same services of a host."""
+    earlier_images = earlier.args.images
+    if (
+        job.args.images is None
+        or earlier_images is None
+        or earlier_images.rollback
+        or earlier.args.patch is not None
+    ):
+        return False
+    patterns = job.args.images.patterns_of(host)
+    return all(
+        selects_service(patterns, [each, each.partition("/")[0]]) for each in earlier_images.patterns_of(host)
     )
 
 

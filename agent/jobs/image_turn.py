@@ -93,6 +93,7 @@ class ImageTurn:
             state.images or ImageReport(),
             digests=dict(changed_first[:IMAGES_MAX]),
             rolled_back=plan.rolled_back[:IMAGES_MAX],
+            unmatched=_merged((), plan.unmatched),
         )
 
     def require_services(self, job: Job) -> None:

@@ -12,7 +12,7 @@ from agent.chain.admin.admin_state import Job
 from agent.core.lists.jobs import WINDOW_CLOSED, JobHost, ListedJob, busy_hosts_text, left_out_text
 from agent.core.lists.list_spec import Row
 from agent.core.lists.listing import Listing
-from agent.jobs.image_jobs import recovered_by
+from agent.jobs.image_jobs import recovered_by, unmatched_patterns
 from agent.jobs.job_state import (
     HostStep,
     Progress,
@@ -49,6 +49,10 @@ def job_rows(jobs: Mapping[str, tuple[Job, Progress]], view: MeshView) -> list[R
         row = _job_row(job_id, job, progress, view)
         if job.window is not None and row.state == "done" and not progress.failed:
             row = replace(row, newly_unread=tuple(_update_failed_sources(failed_sources, progress)))
+            unmatched = unmatched_patterns(progress)
+            if unmatched and not row.left_out:  # a skipped host may have the service
+                warning = f"no host has a service that matches {some_names(unmatched)}"
+                row = replace(row, reason=_join(warning, row.reason))
         repair_id = recovered_by(jobs, job_id) if row.state == "failed" else None
         if repair_id is not None:
             row = replace(

@@ -52,6 +52,8 @@ class ImageReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     """The digest of each selected tag. Once the host has passed, the job's later hosts install the same digests."""
     rolled_back: Annotated[list[Digest], Meta(max_length=IMAGES_MAX)] = []
     """Digests and image ids that patch windows must skip on all hosts."""
+    unmatched: Annotated[list[ShortText], Meta(max_length=IMAGES_MAX)] = []
+    """The job's patterns that select nothing on this host."""
 
 
 class HostStep(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -135,7 +135,11 @@ class Planner:
             versions=_versions(current, previous),
         )
         self._plan.changes.append(change)
-        if len(record.unproven_ids) > 1:
+        if found.images.keys() - {previous_id, record.change.new_id, *record.unproven_ids}:
+            self._plan.notes.append(
+                f"{found.key} was since updated outside Quarterdeck, so it may go back several versions"
+            )
+        elif len(record.unproven_ids) > 1:
             self._plan.notes.append(
                 f"{found.key} goes back more than one update, because the earlier update failed too"
             )

@@ -8,6 +8,7 @@ import pytest
 from agent.core.lists.jobs import ListedJob, job_problems
 from agent.core.lists.problem import Rank
 from agent.core.ops.job_args import ImageArgs, JobArgs
+from agent.images.update.plan import UpdateError
 from agent.jobs.job_state import Turns
 from agent.patches.package_state import Plan, StaleUnits
 from agent.spec.compat import needed_levels
@@ -91,6 +92,28 @@ def test_image_that_works_in_a_failed_job_becomes_the_previous_image(
     assert host.containers.versions() == {"shop-app": "1", "shop-db": restored}
 
 
+@pytest.mark.parametrize(
+    ("pattern", "by_hand", "rank"),
+    [("shop/app", False, Rank.HEALTHY), ("*", True, Rank.HEALTHY), ("shop/db", False, Rank.FAILING)],
+)
+def test_failed_download_is_resolved_by_an_update_of_its_service(
+    mesh, host, monkeypatch, pattern, by_hand, rank
+):
+    def pull(name):
+        raise UpdateError("no space left")
+
+    host.containers.add("shop/db", "db")
+    with monkeypatch.context() as patch:
+        patch.setattr(host.containers, "_pull", pull)
+        patch.setattr("agent.jobs.turn_commands.last_output", lambda *_: b"")  # an image step prints nothing
+        mesh.play(UPDATE, seconds=15)
+    assert problems(mesh)[0].rank == Rank.FAILING
+    if by_hand:
+        host.containers.add("shop/app", "app")
+    mesh.play({"images": ImageArgs([pattern])}, seconds=15)
+    assert max(problem.rank for problem in problems(mesh)) == rank
+
+
 @pytest.mark.parametrize("end", ["cancel", "an hour"])
 def test_broken_service_alerts_itself_once_the_job_no_longer_covers_it(mesh, host, registry, end):
     registry.release("app", "bad")
@@ -140,6 +163,13 @@ def test_rollback_outlives_the_job_list_and_then_the_log(mesh, registry, restart
     for host in mesh.hosts:
         with host.as_current():  # this request has no digests from the log
             assert "was rolled back" in host.containers.update(is_window=True).held["shop/app"]
+
+
+def test_window_reports_a_pattern_that_selects_nothing_on_any_host(mesh, host):
+    host.containers.add("blog/web", "web")
+    apply_spec(mesh, images='["shop", "blog", "mdeia/*"]', packages="false")
+    mesh.run(120)
+    assert problems(mesh)[0].text.endswith("; no host has a service that matches mdeia/*")
 
 
 def test_window_with_packages_drains_only_the_hosts_that_upgrade(mesh):

@@ -287,3 +287,12 @@ def test_rollback_warns_if_it_skips_an_image(engine):
         assert (
             "more than one update" in str(preview(engine.request("shop/app", rollback=True)).notes)
         ) == warns
+
+
+def test_rollback_warns_after_an_update_by_hand(engine):
+    engine.add("shop/app", "app")
+    engine.registry.release("app", "2")
+    engine.update()
+    engine.registry.release("app", "3")
+    engine.add("shop/app", "app")
+    assert "outside Quarterdeck" in preview(engine.request("shop/app", rollback=True)).notes[0]
