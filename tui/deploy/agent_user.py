@@ -52,11 +52,17 @@ def _user_exists() -> bool:
 
 def remove_user(code: Path) -> None:
     """Deletes the agent's user if `qd deploy` created it."""
-    if not (code / MADE_USER).exists() or agent_account() is None:
+    account = agent_account() if (code / MADE_USER).exists() else None
+    if account is None:
         return
     result = run_command(["userdel", AGENT_USER])
     if result.returncode:
         respond(step=f"kept the user {AGENT_USER}: {last_message(result.stderr)}")
+    else:
+        respond(
+            step=f"removed the user {AGENT_USER}; if you granted it folders, run `setfacl -x u:{account.uid} FOLDER`, "
+            "because a later user may get that id"
+        )
 
 
 def give_folder(top: Path, account: Account) -> None:
