@@ -249,7 +249,7 @@ def test_silence_for_an_alert_named_like_a_filter_matches_it() -> None:
         ("fleet state=dea", 'never "dea"'),
         ("daemons state:backing", ""),
         ("daemons state:none,failed", ""),
-        ("daemons kind:pod", "it is daemon, unit or container"),
+        ("daemons kind:pod", "it is daemon, unit, container or guest"),
         ("fleet kind:storage state:dead", ""),
         ("fleet dsk > 5", 'no column "dsk"; did you mean disk?'),
         ("fleet stat = dead", 'no column "stat"; did you mean state?'),
