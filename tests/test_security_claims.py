@@ -203,6 +203,7 @@ BLOCKED_BY_MAX_ROLE: dict[str, list[str]] = {
     "Read its settings": [MAX_ROLE_BLOCKS],
     "List its open ports, and make it connect to them": [MAX_ROLE_BLOCKS],
     "Connect to its sshd, which still requires a login": [MAX_ROLE_BLOCKS, RELAY_ONLY_TO_AGENTS],
+    "Preview an image update": [MAX_ROLE_BLOCKS],
     "Read the output of commands and jobs": [
         MAX_ROLE_BLOCKS,
         "fleet/test_rights.py::test_host_refuses_what_is_above_its_max_role",

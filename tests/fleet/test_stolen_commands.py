@@ -43,6 +43,7 @@ ARGUMENTS = {
     "drop-replicas": "web-1 notes",
     "du": "web-1:{folder}/bin",
     "get": "file --output {folder}/fetched",
+    "images rollback": "web-1/none/none",
     "import": "{monitors} --store-secrets",
     "incident": "--output {folder}/incident",
     "jobs cancel": UNKNOWN_ID,

@@ -29,6 +29,7 @@ METHODS = {
     "logs": ("daemon_log", "service_log", "service_named"),
     "logs NODE/run:ID": ("job_output",),
     "images update": ("image_plan",),
+    "reboot --dry-run": ("job_obstacles",),
     "top": ("processes", "own_processes", "usage", "own_usage"),
     "du": ("du", "own_du"),
     "incident": ("mask_secrets",),

@@ -43,6 +43,7 @@ class Host:
 
         journal = SimpleNamespace(append=lambda *_, **__: 0)
         context: Any = SimpleNamespace(name="web-1", events=SimpleNamespace(emit=emit), journal=journal)
+        context.settings = SimpleNamespace(restriction="")
         changes = UnconfirmedChanges(
             context,
             self.folder / "unconfirmed",

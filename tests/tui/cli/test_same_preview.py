@@ -83,6 +83,8 @@ CASES = [
     Case("op_restart", "restart web/unit:shop.service", "services shop"),
     Case("op_stop", "stop web/unit:shop.service", "services shop"),
     Case("op_start", "start web/unit:shop.service", "services shop"),
+    Case("images_update", "images update web/shop/app", "images", effect="updates shop/app 1 → 2"),
+    Case("images_rollback", "images rollback web/shop/app", "images", effect="rolls back shop/app 1 → 2"),
     Case("op_job_pause", "jobs pause J1", "jobs", effect="no more hosts are started"),
     Case("op_job_resume", "jobs resume J1", "jobs", effect="continues without web"),
     Case("op_job_cancel", "jobs cancel J1", "jobs", effect="web is not resumed automatically"),
@@ -126,6 +128,17 @@ def mesh(home):
             },
             {"node": "web", "node_id": WEB, "name": "builder", "kind": "guest", "state": "running"},
         ],
+        "images": [
+            {
+                "node": "web",
+                "node_id": WEB,
+                "name": "shop-app-1",
+                "project": "shop",
+                "service": "app",
+                "image": "app",
+                "state": "pending",
+            }
+        ],
         "jobs": [
             {
                 "id": "J1",
@@ -147,6 +160,10 @@ def mesh(home):
             if agent.frames:
                 yield agent.frames.pop(0)
 
+    async def image_plan(link, params):
+        return {"changes": {"shop/app": "1 → 2"}, "held": {}, "unmatched": [], "notes": []}
+
+    agent.more_methods["image_plan"] = image_plan
     agent.more_methods["watch"] = watch
     agent.serve_lists(lists)
     with agent:
