@@ -41,7 +41,7 @@ def split(name: str, command: list[str], arguments: Sequence[str], count: int) -
 def host_parts() -> Parts:
     files = [file for file in files_matching("tests/hosts/test_*.py") if file not in (JOURNEY, ARM)]
     # Each file boots up to four hosts. More files at a time would only wait for the processors.
-    return {**split("hosts", [*PYTEST, "-n", "3"], files, 3), "arm": [*PYTEST, ARM]}
+    return {**split("hosts", [*PYTEST, "-n", "3"], files, 4), "arm": [*PYTEST, ARM]}
 
 
 def drill_parts() -> Parts:

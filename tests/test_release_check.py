@@ -20,7 +20,7 @@ def test_every_drill_and_every_file_of_long_tests_is_in_exactly_one_part():
 
 
 def test_name_selects_a_part_or_a_group():
-    assert list(select(all_parts(), ["hosts", "drills-1"])) == ["hosts-1", "hosts-2", "hosts-3", "drills-1"]
+    assert list(select(all_parts(), ["alone", "drills-1"])) == ["alone-agents", "alone-others", "drills-1"]
     with pytest.raises(SystemExit, match="host: no such part"):
         select(all_parts(), ["host"])
 
