@@ -143,6 +143,9 @@ SERVICES = [
           prepare=("ln -s null /dev/stick", s.container("docker", "--restart always --device /dev/stick")),
           do="rm /dev/stick; ! docker restart -t 1 app", cure="ln -s null /dev/stick; docker start app",
           rings=service_failed("app", "can't start, /dev/stick", CRASH_S + 4)),
+    Drill("docker-crashes", prepare=s.container("docker", "--restart unless-stopped"),
+          do="systemctl kill --kill-who=main -s KILL docker", cure="docker start app",
+          rings=service_failed("app", "Docker crashed", CRASH_S + 20)),  # Docker restarts, and waits 10 s for the stop
     Drill("timer-job-and-reboot",
           prepare=(s.TIMER, write("/etc/systemd/system/dump.timer",
                                   "[Timer]\nOnUnitActiveSec=1d\n[Install]\nWantedBy=timers.target\n"),

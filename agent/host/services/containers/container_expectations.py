@@ -13,7 +13,13 @@ from agent.host.changes import host_parts
 from agent.host.services.containers.container_exit_causes import ended_by_itself
 from agent.host.services.containers.container_inspection import Container, age_ms
 from agent.host.services.containers.container_state import FIRST_CLEANUP_MS, PODMAN_CLEANUP_MS, parse_time_ms
-from agent.host.services.containers.container_units import BootRules, ended_with_engine, is_host_stopping
+from agent.host.services.containers.container_units import (
+    DOCKER_POLICIES,
+    BootRules,
+    ended_by_engine_start,
+    ended_with_engine,
+    is_host_stopping,
+)
 from agent.host.services.expectations import (
     BOOT_GRACE_MS,
     DOWN_SINCE_BOOT,
@@ -109,13 +115,19 @@ class ExpectedContainers:
         if tracked.boot != boot.id and started_ago_ms > boot.age_ms:
             # The container ran before the reboot, and hasn't started since.
             self._recheck_in(BOOT_GRACE_MS - boot.age_ms)
-            return _classify_after_boot(container, rules, boot)
+            # A reboot doesn't resolve an open alert.
+            return Observation("unknown") if tracked.missing else _classify_after_boot(container, rules, boot)
 
         if tracked.missing and tracked.boot == boot.id and container.policy != "no":
             return Observation("unknown")  # keeps the alert after the engine has dropped the exit's events
         if await is_host_stopping(container.engine):
             logger.debug("container %s stopped with its host, and stays remembered", row.name)
             return Observation("unknown")
+        # `was_expected` means that a stop is already recorded, such as a `qd stop` that resolved this alert.
+        if not tracked.was_expected and await _is_down_after_engine_crash(container):
+            logger.debug("container %s was stopped by its engine's start", row.name)
+            self._expectations.expect(self._source, row.name, boot)  # however short its run was
+            return Observation("ended", reason="not running since Docker crashed")
         # Only a container that has run for a while is expected to keep running.
         if not tracked.is_expected:
             return _stop_observation(row)
@@ -135,6 +147,15 @@ class ExpectedContainers:
         if await ended_by_itself(container):
             return Observation("ended", reason="exited without a stop request, and was not restarted")
         return _stop_observation(row)
+
+
+async def _is_down_after_engine_crash(container: Container) -> bool:
+    """Returns True if Docker stopped an exited container after its own crash, and should have restarted it."""
+    if container.policy not in DOCKER_POLICIES:
+        return False
+    started_ms = parse_time_ms(container.state.get("StartedAt")) or 0
+    ended_ms = parse_time_ms(container.state.get("FinishedAt")) or 0
+    return await ended_by_engine_start(container.engine, started_ms, ended_ms)
 
 
 def _stop_observation(row: Service) -> Observation:

@@ -198,6 +198,26 @@ async def ended_with_engine(engine: DockerApi, ended_ms: int) -> bool:
     return bool(is_still_down or ended_ms <= started_ms)
 
 
+async def ended_by_engine_start(engine: DockerApi, started_ms: int, ended_ms: int) -> bool:
+    """Returns True if a container's run outlived one Docker daemon, and ended while the next one was starting.
+
+    After a crash, Docker stops the surviving containers, with the same events as for `docker stop`. Only the time
+    distinguishes the two: Docker serves no request until it has started.
+    """
+    if engine.is_podman:
+        return False
+    times = await _read_unit(
+        engine, DOCKER_SERVICE, "Unit.InactiveExitTimestamp", "Unit.ActiveEnterTimestamp"
+    )
+    if times is None:
+        return False
+    launched_ms, ready_ms = (time // 1000 for time in times)
+    if not started_ms < launched_ms <= ended_ms:
+        return False
+    is_still_starting = ready_ms < launched_ms
+    return bool(is_still_starting or ended_ms <= ready_ms)
+
+
 async def _read_unit(engine: DockerApi, unit: str, *properties: str) -> list[Any] | None:
     """Reads properties of a unit from the systemd instance that runs `engine`; None if systemd doesn't respond."""
     bus = await bus_of(engine)

@@ -126,6 +126,62 @@ def test_clean_exit_without_a_request_alerts_until_the_next_start(host, run_s, a
     assert host.problems() == []
 
 
+DOWN_AFTER_CRASH = [("alert", "not running since Docker crashed")]
+
+
+def restart_docker(monkeypatch, launched_ago_s, ready_ago_s):
+    """Makes systemd report a start of Docker, whose previous daemon ended five seconds earlier."""
+    ages_s = {
+        "Unit.ActiveExitTimestamp": launched_ago_s + 5,
+        "Unit.InactiveExitTimestamp": launched_ago_s,
+        "Unit.ActiveEnterTimestamp": ready_ago_s,
+    }
+    values = {name: parse_time_ms(ago(age_s)) * 1000 for name, age_s in ages_s.items()}
+
+    async def read_unit(engine, unit, *properties):
+        return [values.get(name) for name in properties]
+
+    monkeypatch.setattr(DockerApi, "is_podman", False)
+    monkeypatch.setattr(container_units, "_read_unit", read_unit)
+
+
+@pytest.mark.parametrize("run_s", [500, 3600])
+@pytest.mark.parametrize(
+    ("policy", "launched_ago_s", "ready_ago_s", "alerts"),
+    [
+        pytest.param("unless-stopped", 402, 398, 1, id="during the start"),
+        pytest.param("unless-stopped", 402, 9000, 1, id="before systemd sees the start end"),
+        pytest.param("no", 402, 398, 0, id="no policy"),
+        pytest.param("unless-stopped", 390, 380, 0, id="before the restart"),
+        pytest.param("unless-stopped", 398, 390, 0, id="during the shutdown"),
+        pytest.param("unless-stopped", 405, 401, 0, id="just after"),
+        pytest.param("unless-stopped", 9005, 9000, 0, id="long after"),
+    ],
+)
+def test_stop_alerts_only_while_docker_starts(
+    host, monkeypatch, run_s, policy, launched_ago_s, ready_ago_s, alerts
+):
+    host.engine.policy = policy
+    host.engine.state["StartedAt"] = ago(run_s)
+    host.problems()
+    host.exits(0, on_request=True)
+    restart_docker(monkeypatch, launched_ago_s, ready_ago_s)
+    assert host.problems() == DOWN_AFTER_CRASH * alerts
+
+
+@pytest.mark.parametrize("boot", [("first", 86_400), ("second", 300)])
+def test_alert_after_a_docker_crash_lasts_until_an_operator_stops_the_container(host, monkeypatch, boot):
+    host.engine.policy = "unless-stopped"
+    host.problems()
+    host.exits(137, on_request=True)
+    restart_docker(monkeypatch, 402, 398)
+    assert host.problems() == DOWN_AFTER_CRASH
+    host.start_agent(*boot)
+    assert host.problems() == DOWN_AFTER_CRASH
+    host.containers.release("box")
+    assert host.problems() == []
+
+
 @pytest.mark.parametrize("status", ["created", "exited"])
 @pytest.mark.parametrize(
     ("policy", "labels", "verdict"), [("always", {}, "alert"), ("no", COMPOSE, "alert"), ("no", {}, "note")]
