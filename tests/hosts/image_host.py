@@ -59,7 +59,9 @@ class ImageHost:
 
     def write_compose_file(self, root: str = "/") -> None:
         self.host.write("root/compose.yaml", _with_root((ROOT / "examples/compose.yaml").read_text(), root))
-        self.host.write("root/compose.override.yaml", json.dumps({"services": {"agent": {"environment": SETTINGS}}}))
+        self.host.write(
+            "root/compose.override.yaml", json.dumps({"services": {"agent": {"environment": SETTINGS}}})
+        )
 
     def remove(self) -> None:
         """Removes the container and its volume."""
@@ -93,7 +95,14 @@ def _provide_files(host: NspawnHost) -> None:
     base = host.root / "srv/base"
     shutil.copytree(downloads.dependency_wheels(), base / "wheels")
     (base / "usr/local").mkdir(parents=True)
-    run("tar", "-xf", downloads.agent_python() / "python.tar.gz", "--strip-components=1", "-C", base / "usr/local")
+    run(
+        "tar",
+        "-xf",
+        downloads.agent_python() / "python.tar.gz",
+        "--strip-components=1",
+        "-C",
+        base / "usr/local",
+    )
 
 
 @contextlib.contextmanager

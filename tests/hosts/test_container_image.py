@@ -244,9 +244,7 @@ def test_host_with_only_busybox_is_monitored_and_notifies(
 
     # Only the BusyBox root knows this name and trusts its certificate.
     operator.output(f"qd contacts add {nas.engine} ntfys://smtp.example.org/{nas.engine}")
-    nas.output(
-        "run -d --name broken --restart always --network none localhost/base sh -c 'exit 3'"
-    )
+    nas.output("run -d --name broken --restart always --network none localhost/base sh -c 'exit 3'")
     wait_until(lambda: "broken" in str(receivers.on_phone(nas.engine)), nas.log, 300, 2)
     nas.output("rm -f broken")
     nas.remove()

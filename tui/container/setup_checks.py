@@ -44,7 +44,9 @@ def _check_privileges() -> None:
     effective = int(status.partition("CapEff:")[2].split()[0], 16)
     missing = [name for name, bit in CAPABILITIES.items() if not effective & (1 << bit)]
     if missing:
-        raise LocalError(f"container: lacks capabilities; add {', '.join(missing)} with `cap_add:` or --cap-add")
+        raise LocalError(
+            f"container: lacks capabilities; add {', '.join(missing)} with `cap_add:` or --cap-add"
+        )
 
 
 def _check_namespaces(host: Path) -> None:
@@ -52,7 +54,9 @@ def _check_namespaces(host: Path) -> None:
     if pid_on_host != os.getpid():
         raise LocalError("container: doesn't see the host's processes; add `pid: host` or --pid host")
     if is_in_other_network(1):
-        raise LocalError("container: is not in the host's network; add `network_mode: host` or --network host")
+        raise LocalError(
+            "container: is not in the host's network; add `network_mode: host` or --network host"
+        )
     if Path("/proc/1/uid_map").read_text() != Path("/proc/self/uid_map").read_text():
         raise LocalError("container: doesn't see the host's users; use root's engine, with --userns host")
 

@@ -28,7 +28,9 @@ def test_reference_gets_dockers_defaults(text, expected):
     assert parse_reference(text) == ImageReference(*expected)
 
 
-@pytest.mark.parametrize("text", ["", DIGEST, "a" * 64, "app:", "app@1", "-app", "a/../b", "a b", "a?b", "a\n"])
+@pytest.mark.parametrize(
+    "text", ["", DIGEST, "a" * 64, "app:", "app@1", "-app", "a/../b", "a b", "a?b", "a\n"]
+)
 def test_ids_and_invalid_text_are_no_references(text):
     assert parse_reference(text) is None
 

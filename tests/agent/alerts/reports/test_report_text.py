@@ -75,7 +75,10 @@ def test_pending_images_are_notes_and_no_problems() -> None:
     lists = MeshLists({"images": Listing(rows, Unanswered(old={"web-4"}))}, [])
     report = make_report(fleet_of({}, {}, {}), lists, Tally(SINCE_MS, NOW_MS), "UTC")
     assert report.text.splitlines()[:4] == [
-        "3 hosts: all healthy", "Notes:", "- 1 image pending: web-1/shop", "- image updates are unknown on web-2"
+        "3 hosts: all healthy",
+        "Notes:",
+        "- 1 image pending: web-1/shop",
+        "- image updates are unknown on web-2",
     ]
 
 
