@@ -98,7 +98,7 @@ def _agent_command(home: Home, invitation: str, options: Sequence[str]) -> list[
     others = [] if home.meshes() else other_agents(home)
     if others:
         raise LocalError(
-            f"container: this host already has an agent, process {others[0].pid}; stop that one first"
+            f"container: this host already has an agent, process {others[0].pid}; stop that agent first"
         )
     mesh = ensure_joined(home, invitation)
     name = choose_name(home, option_value(options, "name") or os.environ.get("QD_NAME"))

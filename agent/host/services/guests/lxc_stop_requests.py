@@ -1,4 +1,4 @@
-"""Detects that one of LXC's commands was asked to stop a container, or has failed to start one.
+"""Detects stop requests and failed starts of LXC containers.
 
 LXC records nothing about a stop, and `lxc-stop --kill` gives the same exit status as a crash. But one inotify queue
 shows, in order, when a command starts and exits, which configurations are opened, and when each container's cgroup is
