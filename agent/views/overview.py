@@ -12,7 +12,7 @@ from agent.core.lists import LISTS, WATCHED
 from agent.core.lists.alerts import FLAPPING_REASON
 from agent.core.lists.daemons import is_healthy_service
 from agent.core.lists.problem import DAEMON, Problem, Rank, subject_on_node, worst
-from agent.core.lists.unwatched import NOT_ROOT_LABEL, UNWATCHED
+from agent.core.lists.unwatched import UNWATCHED, is_lasting_gap_shown
 from agent.core.safe_text import clean, width
 from agent.views.alerts import AlertRow
 from agent.views.daemons import DaemonRow
@@ -374,8 +374,7 @@ def node_names_or_count(names: Sequence[str], limit: int) -> str:
 def without_lasting_notes(problems: Iterable[ProblemLine], nodes: Iterable[NodeRow]) -> list[ProblemLine]:
     """Filters out the notes that say that a host has never been able to monitor something.
 
-    Such notes would otherwise stay on the dashboard forever. Those of the read-only hosts among `nodes` remain,
-    because they may hide a full disk or a failed container.
+    Such notes would otherwise stay on the dashboard forever. `is_lasting_gap_shown` has the exceptions.
     """
     read_only = {(row.mesh, row.name) for row in nodes if row.data.get("read_only")}
     return [
@@ -389,7 +388,9 @@ def without_lasting_notes(problems: Iterable[ProblemLine], nodes: Iterable[NodeR
 
 def _needs_attention(gap: AffectedObject, read_only: Container[tuple[str, str]]) -> bool:
     """Returns True for a gap of the whole mesh, or a specific gap of one of these (mesh, host) pairs."""
-    return not gap.node or ((gap.mesh, gap.node) in read_only and gap.subject != NOT_ROOT_LABEL)
+    if not gap.node:
+        return True
+    return is_lasting_gap_shown(gap.subject, is_read_only=(gap.mesh, gap.node) in read_only)
 
 
 def all_healthy_text(problems: Iterable[ProblemLine], text: str = "all healthy") -> str:

@@ -128,6 +128,14 @@ def unwatched_problems(row: ListedUnwatched) -> Iterator[Problem]:
     yield problem
 
 
+def is_lasting_gap_shown(label: str, *, is_read_only: bool) -> bool:
+    """Returns True if lists of problems show a gap that a host has always had.
+
+    They show only the specific gaps of a read-only host, which may hide a full disk or a failed container.
+    """
+    return is_read_only and label != NOT_ROOT_LABEL
+
+
 def _label(row: ListedUnwatched) -> str:
     if row.kind != SOURCE:
         return f"{row.kind} {row.subject}"

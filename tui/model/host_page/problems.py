@@ -11,7 +11,7 @@ import msgspec
 
 from agent.core import formatting
 from agent.core.lists.problem import Problem, Rank, worst
-from agent.core.lists.unwatched import NOT_ROOT, UNWATCHED
+from agent.core.lists.unwatched import UNWATCHED, is_lasting_gap_shown
 from agent.core.safe_text import clean, wrap
 from agent.host.changes.hint import likely_cause
 from agent.views.daemons import capacity_text
@@ -127,12 +127,9 @@ def has_problem(host: HostState) -> bool:
 
 
 def _is_shown(host: HostState, problem: Problem, source: str) -> bool:
-    """Returns True if the Problems panel lists this problem or informational note.
-
-    The panel hides notes about things that the host was never able to monitor, except a read-only host's specific gaps.
-    """
-    if source == UNWATCHED.name and problem.rank == Rank.NOTE:
-        return problem.is_blind_spot or (host.row.fields.read_only and problem.subject != NOT_ROOT)
+    """Returns True if the Problems panel lists this problem or informational note."""
+    if source == UNWATCHED.name and problem.rank == Rank.NOTE and not problem.is_blind_spot:
+        return is_lasting_gap_shown(problem.label, is_read_only=host.row.fields.read_only)
     return problem.rank > Rank.HEALTHY
 
 
