@@ -33,7 +33,7 @@ async def wait_for(
     operator_key: Path | None,
     *,
     restarted: bool = False,
-    report: Callable[[str], None] = lambda line: None,
+    report: Callable[[str], None],
 ) -> bool:
     """Returns True if the target reaches the state `wanted` in time: a lifecycle state, a maintenance state or `gone`.
 

@@ -255,7 +255,7 @@ def test_wait_for_the_agent_that_answers_ends_without_an_agent_in_this_home(tmp_
     async def main() -> bool:
         async with await attach_entry(hosts, hosts.running()[0], None) as client:
             (row,) = await client.nodes()
-            return await wait_for(laptop, target_of(row, client), "drained", 0.0, None)
+            return await wait_for(laptop, target_of(row, client), "drained", 0.0, None, report=print)
 
     with CannedAgent(hosts, "alpha.gateway.aaaaaa") as agent:
         agent.rows[0] |= {"state": "draining", "reason": "drained"}

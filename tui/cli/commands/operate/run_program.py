@@ -253,7 +253,7 @@ async def _wait_for_restart(
 
     async def wait(target: Target, outcome: ExecResult) -> None:
         reached = await wait_for(
-            scope.home, target, state, WAIT_TIMEOUT_S, scope.operator_key, restarted=True
+            scope.home, target, state, WAIT_TIMEOUT_S, scope.operator_key, restarted=True, report=print_notice
         )
         outcome["wait"] = {"state": state, "reached": reached}
         text = f"{state} again" if reached else f"not {state} within {WAIT_TIMEOUT_S:g} s after a restart"
