@@ -25,6 +25,7 @@ FLAT_BYTES = 24 * 2**20
 
 
 @pytest.mark.soak
+@pytest.mark.real_time
 def test_killed_download_of_one_gib_resumes_with_constant_memory(
     tmp_path: Path,
 ) -> None:
