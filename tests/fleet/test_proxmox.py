@@ -109,8 +109,6 @@ def test_crash_notifies_once_beside_an_agent_of_0_6_0(fleet, node, tmp_path):
         assert fleet.qd("contacts", "add", "phone", receiver.url).returncode == 0
         assert fleet.qd("apply", str(tmp_path / "spec.toml"), "--yes").returncode == 0
         node.kill(node.guests["100"])
-        print(receiver.wait("shop", timeout_s=120))  # DBG
-        print(run_released_qd(code, fleet, "status"), fleet.qd("alerts"))  # DBG
         receiver.wait("shop", timeout_s=120)
         assert "shop" in run_released_qd(code, fleet, "status").stdout
 
