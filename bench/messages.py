@@ -10,6 +10,7 @@ import time
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
+from agent.alerts.track.timers import FLAP_DELAY_S
 from agent.spec.alert_rules import for_ms
 from agent.spec.builtin_alerts import BUILTIN
 from bench.figures import Figure
@@ -18,6 +19,8 @@ from bench.fleet import Fleet, Hangar
 FOR_S = for_ms(BUILTIN["host down"]) / 1000
 BAR_S = 10.0
 REST_S = 10.0
+TIMEOUT_S = FLAP_DELAY_S + 60
+"""A host that is frozen repeatedly counts as flapping, which delays the resolution of its alert."""
 
 
 def measure(hangar: Hangar) -> Iterator[Figure]:
@@ -79,6 +82,6 @@ class Phone(ThreadingHTTPServer):
     def wait(self, title: str) -> float:
         """Returns the time at which the next message with this title arrives."""
         while True:
-            found, at = self._titles.get(timeout=120)
+            found, at = self._titles.get(timeout=TIMEOUT_S)
             if found == title:
                 return at
