@@ -1,4 +1,4 @@
-"""The console's start beside that of release 0.5.0, which is taken from the Git history. Both use the same agents."""
+"""The console's start beside that of the previous release, which is taken from the Git history. Both use the same agents."""
 
 from __future__ import annotations
 
@@ -12,9 +12,10 @@ from statistics import median
 from bench.console import SIZES, first_paint
 from bench.figures import Figure
 from bench.fleet import Hangar
+from tests.stored.releases import COMMITS
 
-BASELINE_VERSION = "0.5.0"
-BASELINE_COMMIT = "19ee47b"
+BASELINE_VERSION = list(COMMITS)[-1]
+BASELINE_COMMIT = COMMITS[BASELINE_VERSION]
 CHECKOUT = Path(__file__).parents[1]
 STAGES = ("first lines", "first full screen", "first screen with hosts")
 
