@@ -158,7 +158,7 @@ class ViewRows(Generic[RowType]):
         if matches and matcher.is_paused(row, now.s):
             # A paused row keeps an existing alert firing, but starts no new alert.
             matches = sink.is_firing(sink.group_of(key))
-        if not matches and matcher.is_near(row, now.s) and sink.is_firing(key):
+        if not matches and sink.is_firing(key) and matcher.is_near(row, now.s):
             return now.s - self._near_since_s.setdefault(key, now.s) < NEAR_THRESHOLD_S
         self._near_since_s.pop(key, None)
         return matches
