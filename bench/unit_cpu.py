@@ -19,12 +19,12 @@ from bench.fleet import Hangar
 from bench.footprint import PRIVATE_KIB
 from bench.idle import BAR_PRIVATE
 from tests.certificates import self_signed
-from tests.hosts.downloads import dependency_wheels, receiver_programs
+from tests.hosts.downloads import receiver_programs
 from tests.hosts.nspawn_hosts import HostNetwork, NspawnHost
-from tests.hosts.operator_machine import Operator, build_wheel
+from tests.hosts.operator_machine import Operator
 from tests.hosts.receivers import NTFY
 from tests.needs import HOSTS_PACKAGES
-from tests.stored.releases import COMMITS, code_of
+from tests.stored.releases import COMMITS
 
 EXPORTER = "prometheus-node-exporter"
 AGENT = "quarterdeck"
@@ -85,8 +85,7 @@ def _current_mesh(folder: Path) -> Iterator[list[NspawnHost]]:
 @contextlib.contextmanager
 def _previous_mesh(folder: Path) -> Iterator[list[NspawnHost]]:
     with _network(folder, "b") as (operator, hosts):
-        wheels = shutil.copytree(dependency_wheels(), operator.home / PREVIOUS)
-        build_wheel(code_of(PREVIOUS, folder / PREVIOUS, "."), wheels)
+        operator.install_release(PREVIOUS)
         for host in hosts:
             operator.output(f"qd deploy root@{host.name} --mesh lab --wheels {PREVIOUS}")
         _add_contact_and_checks(operator)

@@ -11,6 +11,7 @@ import shlex
 import shutil
 import subprocess
 import sys
+import tempfile
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +20,7 @@ from uv import find_uv_bin
 from tests.fleet.terminal import Terminal
 from tests.hosts.downloads import ROOT, agent_python, dependency_wheels, made_once, run
 from tests.hosts.nspawn_hosts import USER, HostNetwork
+from tests.stored.releases import code_of
 from tests.tui.deploy.python_mirror import build_list, use_list
 from tests.waiting import wait_until
 
@@ -162,6 +164,14 @@ class Operator:
         """Deploys the mesh `lab` to hosts that are up."""
         rows = self.deploy(*(f"root@{name}" for name in names), "--mesh", "lab")
         assert {row["result"] for row in rows} == {"done"}, rows
+
+    def install_release(self, version: str) -> str:
+        """Puts the wheels of an earlier release into the folder `~/VERSION`. Returns the command that runs its `qd`."""
+        wheels = shutil.copytree(dependency_wheels(), self.home / version)
+        with tempfile.TemporaryDirectory() as source:
+            build_wheel(code_of(version, Path(source), "."), wheels)
+        self.output(f"python -m pip install -q --no-deps --target qd-{version} {version}/quarterdeck-*.whl")
+        return f"PYTHONPATH=qd-{version} python -m tui.cli"
 
     def python_of(self, node: str) -> Any:
         """Returns what an agent reports about its Python. The page lacks it while the agent is slow to answer."""

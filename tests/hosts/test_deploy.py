@@ -13,10 +13,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.hosts.downloads import ROOT, dependency_wheels
+from tests.hosts.downloads import ROOT
 from tests.hosts.nspawn_hosts import USER, HostNetwork, NspawnHost
 from tests.hosts.operator_machine import Operator, build_wheel
-from tests.stored.releases import code_of
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(1800)]
@@ -237,11 +236,10 @@ def test_undeploy_leaves_nothing_on_the_disk(operator: Operator, hosts: list[Nsp
 
 
 def test_upgrade_from_0_6_0_ends_the_access_of_root_on_an_earlier_host(
-    operator: Operator, hosts: list[NspawnHost], tmp_path: Path
+    operator: Operator, hosts: list[NspawnHost]
 ) -> None:
     """Also covers a host that has missed a rotation, and a host without an own key."""
-    wheels = shutil.copytree(dependency_wheels(), operator.home / "0.6.0")
-    build_wheel(code_of("0.6.0", tmp_path, "."), wheels)
+    operator.install_release("0.6.0")
     where = [f"root@{host.addr}" for host in hosts]
     for login in where:
         assert " 0.6.0 " in operator.output(f"qd deploy {login} --mesh lab --wheels 0.6.0")

@@ -8,18 +8,15 @@ from __future__ import annotations
 import os
 import re
 import shlex
-import shutil
 from pathlib import Path
 
 import pytest
 
 from tests.fleet.terminal import Terminal
-from tests.hosts.downloads import dependency_wheels
 from tests.hosts.nspawn_hosts import USER, HostNetwork, NspawnHost
-from tests.hosts.operator_machine import Operator, build_wheel
+from tests.hosts.operator_machine import Operator
 from tests.hosts.receivers import Receivers
 from tests.hosts.test_deploy import build_release
-from tests.stored.releases import code_of
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(1800)]
@@ -228,12 +225,10 @@ def test_conversion_survives_a_power_cut(operator: Operator, hosts: list[NspawnH
         assert host.ssh("pgrep -x sleep").stdout == ""
 
 
-def test_deploy_of_0_6_0_leaves_the_mode(operator: Operator, hosts: list[NspawnHost], tmp_path: Path) -> None:
-    wheels = shutil.copytree(dependency_wheels(), operator.home / "0.6.0")
-    build_wheel(code_of("0.6.0", tmp_path, "."), wheels)
-    operator.output("python -m pip install --quiet --no-deps --target old 0.6.0/quarterdeck-*.whl")
+def test_deploy_of_0_6_0_leaves_the_mode(operator: Operator, hosts: list[NspawnHost]) -> None:
+    old_qd = operator.install_release("0.6.0")
 
-    done = operator.shell("PYTHONPATH=old python -m tui.cli deploy root@web-3 --wheels 0.6.0 2>&1")
+    done = operator.shell(f"{old_qd} deploy root@web-3 --wheels 0.6.0 2>&1")
 
     print(done.stdout)
     assert done.returncode == 1 and "rolled back" in done.stdout
