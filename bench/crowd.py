@@ -25,7 +25,7 @@ def measure(hangar: Hangar) -> Iterator[Figure]:
     for size in SIZES[:2] if hangar.quick else SIZES:
         window_s = 5.0 if hangar.quick else WINDOW_S
         # The node logs a line for each member, which would bury the figures.
-        with open(os.devnull, "w") as log, contextlib.redirect_stderr(log):
+        with Path(os.devnull).open("w") as log, contextlib.redirect_stderr(log):
             cpu, sent = asyncio.run(_among(size, window_s))
         yield Figure(f"a node among {size:,}: processor time", "% of a core", [cpu], note=PLAYED)
         yield Figure(f"a node among {size:,}: gossip sent, without seal and headers", "B/s", [sent])
