@@ -14,11 +14,12 @@ pytestmark = [pytest.mark.soak, pytest.mark.timeout(1800)]
 
 NAMES = ("web-1", "web-2")
 LOGINS = " ".join(f"root@{name}" for name in NAMES)
+DIAGNOSIS = "ssh root@web-2 'qd nodes; qd daemons; qd failures; journalctl -o cat -n 40 -u quarterdeck' 2>&1"
 SPEC = """
 [[daemon]]
 name = "sleeper"
 command = ["sleep", "100000"]
-on = "name=web-2"
+on = "node=web-2"
 
 [[check]]
 name = "ssh"
@@ -62,8 +63,9 @@ def test_downgrade_and_upgrade_keep_identities_operators_and_spec(operator: Oper
     node_ids = column(operator, "qd nodes", "id")
     old_qd = operator.install_release(version)
 
-    operator.output(f"{old_qd} deploy {LOGINS} --wheels {version}")
+    downgrade = operator.shell(f"{old_qd} deploy {LOGINS} --wheels {version}")
 
+    assert downgrade.returncode == 0, downgrade.stderr + operator.shell(DIAGNOSIS).stdout
     for name in NAMES:
         assert version in operator.output(f"ssh root@{name} qd --version")
     assert_mesh_works(operator, old_qd, node_ids)
