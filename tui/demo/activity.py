@@ -166,9 +166,10 @@ class DemoActivity:
             steps = [self._apply_spec(mesh) for mesh in SPECS]
             steps += [self._add_contact(mesh, url) for mesh in SPECS]
             await asyncio.gather(*map(self._report_errors, steps))
-            await self._report_errors(self._store_prices())
 
             await asyncio.sleep(FIRST_INCIDENT_S)
+            # A new file has a single copy for a moment, which the console's first poll would show as a problem.
+            await self._report_errors(self._store_prices())
             while True:
                 self._configure_payments(MISSPELLED_SETTING)
                 await asyncio.sleep(BROKEN_S)
