@@ -18,6 +18,8 @@ import time
 import traceback
 from pathlib import Path
 
+import pytest
+
 from bench.figures import Figure, markdown
 from bench.fleet import Hangar
 
@@ -92,6 +94,9 @@ def main() -> int:
             except KeyboardInterrupt:
                 say("interrupted: what was measured so far")
                 break
+            except pytest.skip.Exception as reason:  # raised by the test helpers that benchmarks share
+                failed.append(name)
+                say(f"  {reason}")
             except Exception:
                 failed.append(name)
                 traceback.print_exc()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator
@@ -12,21 +11,13 @@ from statistics import median
 from bench.console import SIZES, first_paint
 from bench.figures import Figure
 from bench.fleet import Hangar
-from tests.stored.releases import COMMITS
+from tests.stored.releases import LATEST_RELEASE, code_of
 
-BASELINE_VERSION = list(COMMITS)[-1]
-BASELINE_COMMIT = COMMITS[BASELINE_VERSION]
 CHECKOUT = Path(__file__).parents[1]
 STAGES = ("first lines", "first full screen", "first screen with hosts")
 
 
 def measure(hangar: Hangar) -> Iterator[Figure]:
-    archive = subprocess.run(
-        ["git", "archive", BASELINE_COMMIT], cwd=CHECKOUT, capture_output=True, check=False
-    )
-    if archive.returncode != 0:
-        yield Figure(f"console of {BASELINE_VERSION}", "ms", [], note=f"needs commit {BASELINE_COMMIT}")
-        return
     fleet = hangar.empty()
     agent, *_ = fleet.boot(3)
 
@@ -40,8 +31,7 @@ def measure(hangar: Hangar) -> Iterator[Figure]:
         return [1000 * first, 1000 * full, 1000 * hosts]
 
     with tempfile.TemporaryDirectory(prefix="qd-bench-") as folder:
-        subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
-        baseline = Path(folder)
+        baseline = code_of(LATEST_RELEASE, Path(folder))
         for source in (baseline, CHECKOUT):
             start(source, SIZES[-1])  # compiles the bytecode
         for size in SIZES:
@@ -54,5 +44,5 @@ def measure(hangar: Hangar) -> Iterator[Figure]:
             for index, stage in enumerate(STAGES):
                 label = f"console at {size[0]}×{size[1]}: {stage}"
                 baseline_ms = [run[index] for run in baseline_runs]
-                yield Figure(f"{label}, {BASELINE_VERSION}", "ms", baseline_ms)
+                yield Figure(f"{label}, {LATEST_RELEASE}", "ms", baseline_ms)
                 yield Figure(label, "ms", [run[index] for run in current_runs], median(baseline_ms))

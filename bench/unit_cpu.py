@@ -24,11 +24,10 @@ from tests.hosts.nspawn_hosts import HostNetwork, NspawnHost
 from tests.hosts.operator_machine import Operator
 from tests.hosts.receivers import NTFY
 from tests.needs import HOSTS_PACKAGES
-from tests.stored.releases import COMMITS
+from tests.stored.releases import LATEST_RELEASE
 
 EXPORTER = "prometheus-node-exporter"
 AGENT = "quarterdeck"
-PREVIOUS = list(COMMITS)[-1]
 NAMES = ("web-1", "web-2", "web-3", "web-4")
 """The first sends the alerts, and the second stands by. The last is read-only, except with the previous release."""
 CHECKS = 10
@@ -63,8 +62,8 @@ def measure(hangar: Hangar) -> Iterator[Figure]:
         ("the sender", current[:1], BAR_SENDER * exporter, BAR_PRIVATE),
         ("another host", current[1:-1], BAR_OTHERS * exporter, BAR_PRIVATE),
         ("a read-only host", current[-1:], BAR_OTHERS * exporter, BAR_PRIVATE),
-        (f"the sender with {PREVIOUS}", previous[:1], None, None),
-        (f"another host with {PREVIOUS}", previous[1:-1], None, None),
+        (f"the sender with {LATEST_RELEASE}", previous[:1], None, None),
+        (f"another host with {LATEST_RELEASE}", previous[1:-1], None, None),
     ):
         cpu = [percents[host, AGENT] for host in hosts]
         memory = [private_mib[host] for host in hosts]
@@ -85,9 +84,9 @@ def _current_mesh(folder: Path) -> Iterator[list[NspawnHost]]:
 @contextlib.contextmanager
 def _previous_mesh(folder: Path) -> Iterator[list[NspawnHost]]:
     with _network(folder, "b") as (operator, hosts):
-        operator.install_release(PREVIOUS)
+        operator.install_release(LATEST_RELEASE)
         for host in hosts:
-            operator.output(f"qd deploy root@{host.name} --mesh lab --wheels {PREVIOUS}")
+            operator.output(f"qd deploy root@{host.name} --mesh lab --wheels {LATEST_RELEASE}")
         _add_contact_and_checks(operator)
         yield hosts
 

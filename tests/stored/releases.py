@@ -26,6 +26,7 @@ COMMITS = {
     "0.5.0": "19ee47b",
     "0.6.0": "ef58695",
 }
+LATEST_RELEASE = list(COMMITS)[-1]
 ROOT = Path(__file__).parents[2]
 CODE = ("agent", "tui", "discovery", "demo_fleet.py")
 COMPILED = ROOT / "build" / "releases"
