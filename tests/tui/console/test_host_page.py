@@ -182,6 +182,25 @@ def test_dead_host_blames_no_change_that_cannot_be_the_cause():
     asyncio.run(main())
 
 
+@pytest.mark.slow
+def test_change_keeps_its_time_before_a_failure_when_a_disk_fills_later():
+    class FullHost(SampleClient):
+        async def node(self, node_id):
+            page = await super().node(node_id)
+            # The file changed 243 s ago, and the agent dates it against the disk's problem.
+            return page | {"changes": [page["changes"][0] | {"before_ms": 233_000}]}
+
+    client = FullHost()
+    disk = next(row for row in client.lists["disks"] if row["node"] == "web-1")
+    disk.update(state="full", used=0.99, since_ms=10_000)
+
+    async def main():
+        async with host_page(client=client) as here:
+            await here.shows("/srv full", "shop.conf, 3 s before")
+
+    asyncio.run(main())
+
+
 def test_dead_host_shows_its_last_report_and_its_services_take_no_commands():
     async def main():
         async with host_page(NORMAL, "web-3") as here:

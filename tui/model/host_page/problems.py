@@ -105,12 +105,29 @@ def _entries(host: HostState) -> list[tuple[ProblemItem, PanelRow]]:
     listed = [entry for entry in _listed_problems(host) if _is_shown(host, entry.problem, entry.source)]
     listed.sort(key=lambda entry: -entry.problem.rank)
     serious = [entry.problem for entry in listed if selection.is_serious(entry.problem)]
-    newest_ms = min((problem.since_ms or 0.0 for problem in serious if problem.daemons), default=0.0)
+    newest_ms = _newest_problem_age_ms(host, listed)
     entries = [(_item(host, problem, source, newest_ms), row) for problem, source, row in listed]
 
     state = [(item, PanelRow("state", ())) for item in _state_items(host, has_listed_problems=bool(serious))]
     entries = entries + state if host.row.present else state + entries
     return entries + _warning_mark_entries(host)
+
+
+def _newest_problem_age_ms(host: HostState, listed: list[_ListedProblem]) -> float:
+    """Returns the age of the problem against which the agent's `NodeHealth` has dated the host's changes."""
+    ages_ms = []
+    for problem, source, _ in listed:
+        is_dated_by_agent = bool(problem.daemons) or source in ("disks", "hardware")
+        age_ms = _age_ms(host, problem, source)
+        if is_dated_by_agent and selection.is_serious(problem) and age_ms is not None:
+            ages_ms.append(age_ms)
+    return min(ages_ms, default=0.0)
+
+
+def _age_ms(host: HostState, problem: Problem, source: str) -> float | None:
+    if problem.since_ms is None:
+        return None
+    return problem.since_ms + host.report.elapsed_ms(source, host.now)
 
 
 def _warning_mark_entries(host: HostState) -> list[tuple[ProblemItem, PanelRow]]:
@@ -156,26 +173,23 @@ def _listed_problems(host: HostState) -> Iterator[_ListedProblem]:
 def _item(host: HostState, problem: Problem, source: str, newest_ms: float) -> ProblemItem:
     elapsed_ms = host.report.elapsed_ms(source, host.now)
     retry_ms = (problem.retry_ms or 0.0) - elapsed_ms
+    age_ms = _age_ms(host, problem, source)
+    began_ms = 0 if age_ms is None else round(newest_ms - age_ms)
     return ProblemItem(
         role="dead" if problem.rank >= Rank.FAILING else "degraded",
         title=f"{problem.label} {problem.status}",
-        age_ms=None if problem.since_ms is None else problem.since_ms + elapsed_ms,
+        age_ms=age_ms,
         detail=problem.reason or "",
         retry=f"retry in {formatting.countdown(retry_ms)}" if retry_ms > 0 else "",
-        hint=_likely_change(host, problem, newest_ms),
+        hint=_likely_change(host, problem, began_ms),
         count=1 if selection.is_serious(problem) else 0,
     )
 
 
-def _likely_change(host: HostState, problem: Problem, newest_ms: float) -> str:
-    """Returns a hint about the change on the host that may have caused a service's problem; empty if none.
-
-    `newest_ms` is the age of the host's newest problem. It is needed because the times of changes are relative to that
-    problem.
-    """
+def _likely_change(host: HostState, problem: Problem, began_ms: int) -> str:
+    """Returns a hint about the change on the host that may have caused a service's problem; empty if none."""
     if not problem.daemons or problem.rank == Rank.NOTE:
         return ""
-    began_ms = round(newest_ms - (problem.since_ms or newest_ms))
     return _change_hint(host, began_ms, problem.subject, problem.reason or "", is_guest=problem.is_guest)
 
 
