@@ -32,7 +32,7 @@ class MeshesUnreachable(Unreachable):
 
     def __init__(self, errors: Mapping[str, QuarterdeckError]) -> None:
         mesh, error = next(iter(errors.items()))
-        super().__init__(f"no mesh responds: mesh {mesh}: {error}")
+        super().__init__(f"can't log in to any mesh: mesh {mesh}: {error}")
         self.errors = dict(errors)
 
 
