@@ -63,7 +63,11 @@ def parse_kuma(suffix: str, query: str) -> Ping | None:
     # `up` is a failure, whatever its position.
     parameters = parse_qs(query.replace("?status=", "&status="))
     message = parameters.get("msg", [""])[-1]
-    if set(parameters.get("status", ())) - {"up"}:
+    statuses = set(parameters.get("status", ()))
+    if statuses - {"up", "down"}:
+        # A job that sends `status=true&msg=OK` would otherwise fail with the reason "OK".
+        message = f"{message} (its status is neither up nor down)".lstrip()
+    if statuses - {"up"}:
         event = "fail"
     elif message == "start":
         event = "start"

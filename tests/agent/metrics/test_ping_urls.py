@@ -45,7 +45,7 @@ def test_other_ending_is_no_report(ending: str) -> None:
         ("status=&msg=gr%C3%B6%C3%9Fe+ok?", "success", "größe ok?"),
         ("status=up&msg=start", "start", "start"),
         ("status=down&msg=start", "fail", "start"),
-        ("status=UP&msg=%ff", "fail", "\ufffd"),
+        ("status=UP&msg=%ff", "fail", "\ufffd (its status is neither up nor down)"),
         ("status=up&msg=OK&ping=?status=down&msg=fail", "fail", "fail"),
         ("status=up&msg=OK&ping=?status=up&msg=start", "start", "start"),
     ],
