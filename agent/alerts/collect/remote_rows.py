@@ -15,6 +15,7 @@ from agent.alerts.collect.whole_list import WholeList
 from agent.alerts.records.alert_record import Alert
 from agent.core.lists import LISTS
 from agent.core.lists.daemons import DAEMONS
+from agent.core.lists.disks import DISKS
 from agent.core.lists.failures import FAILURES
 from agent.core.lists.list_spec import ListSpec
 from agent.core.lists.listing import Query
@@ -135,9 +136,13 @@ class RemoteRows:
         except QuarterdeckError as error:
             logger.debug("reading the list %s failed: %s", spec.name, type(error).__name__)
             return WholeList(is_incomplete=True)
-        unsure = {each.node for each in found.unread if not each.is_absent} | set(found.missing.names)
+        gaps = {(each.node, each.source) for each in found.unread if not each.is_absent}
+        # Each file system is a source of its own, which is named after its mount point.
+        unread_mounts = {(node, source) for node, source in gaps if spec is DISKS and source.startswith("/")}
+        unsure = {node for node, _ in gaps - unread_mounts} | set(found.missing.names)
         return WholeList(
             VIEWS[spec.name].items(spec.split_rows(found.rows), time.monotonic()),
             unsure,
             bool(found.missing.silent),
+            unread_mounts,
         )

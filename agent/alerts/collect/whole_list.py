@@ -15,3 +15,5 @@ class WholeList(NamedTuple):
     unsure: Collection[str] = ()
     is_incomplete: bool = False
     """True if a queried node didn't respond, so any row may be missing."""
+    unread_mounts: Collection[tuple[str, str]] = ()
+    """(node, mount point) of each file system that couldn't be read. The node's other rows are complete."""

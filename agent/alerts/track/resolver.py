@@ -112,7 +112,8 @@ class Resolver:
         return _is_healthy(row, now) and not view.may_not_know_yet(rule_name, row, self._groups, now)
 
     def _is_removed(self, key: AlertKey, about: Alert | Problem, whole: WholeList, now: Now) -> bool:
-        is_unsure = whole.is_incomplete or about.node in whole.unsure
+        is_unread = (about.node, about.subject) in whole.unread_mounts
+        is_unsure = whole.is_incomplete or about.node in whole.unsure or is_unread
         return not is_unsure and now.s >= self._gone_since.setdefault(key, now.s) + REMOVED_AFTER_S
 
     def _gone(

@@ -35,6 +35,11 @@ def remote_rows(gather):
         ),
         (Listing(unread=[UnreadSource("zfs", "timeout", node="n3")]), "over: disk full: /srv on n2, removed"),
         (Listing(unread=[UnreadSource("zfs", "timeout", node="n2")]), None),
+        (Listing(unread=[UnreadSource("/srv", "I/O error", node="n2")]), None),
+        (
+            Listing(unread=[UnreadSource("/home", "I/O error", node="n2")]),
+            "over: disk full: /srv on n2, removed",
+        ),
         (Listing(missing=Unanswered(old={"n2"})), None),
         (Listing(missing=Unanswered(silent={"n3"})), None),
         (Listing([disk(2)]), None),
