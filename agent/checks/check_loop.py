@@ -350,7 +350,7 @@ class CheckLoop:
         alive = [member for member, _ in responses.received]
         alive += [member for member in members if member.record.name in refusing]
         for member in alive:
-            self.node.record_response(id_text(member.id), sent_s)
+            self.node.outages.record_response(id_text(member.id), sent_s)
         return bool(alive)
 
     async def _witness(self) -> None:

@@ -67,7 +67,7 @@ class CheckMethods:
         if not node.is_aggregator:
             raise Refused("busy", "this node doesn't aggregate check results")
         loop.turn()
-        await loop.check_liveness(loop.members(node.unconfirmed_hosts()))
+        await loop.check_liveness(loop.members(node.outages.unconfirmed_hosts()))
         found = Listing.of(node.rows(query, now()))
         line = line_down(node.aggregator)
         if line is not None:
@@ -93,8 +93,8 @@ class CheckMethods:
             ],
             [name for name, each in certificates.items() if each and now_ms >= each.expiring_at_ms],
             [runs.failure for by_host in aggregator.runs.values() for runs in by_host.values()],
-            self.loop.node.excused_checks(now()),
-            self.loop.node.command_states(now()),
+            self.loop.node.outages.excused_checks(now()),
+            self.loop.node.outages.command_states(now()),
             line_down(aggregator) is None,
         )
 

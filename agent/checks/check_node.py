@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
-from agent.checks.aggregator import SETTLE_S, SWEEP_S, Aggregator, CheckStatus, Now, TimedResult
+from agent.checks.aggregator import SETTLE_S, SWEEP_S, Aggregator, Now, TimedResult
 from agent.checks.check_rows import check_rows
-from agent.checks.heartbeat_verdict import next_ping_deadline_ms
 from agent.checks.history import History
+from agent.checks.host_outages import HostOutages
 from agent.checks.outage_events import OutageEvent, OutageEvents
 from agent.checks.outbox import VIEW, Item, Outbox, Update
 from agent.checks.own_probes import OwnProbes
@@ -43,12 +43,6 @@ SEND_WITHIN_S = 5.0
 VIEW_SPACING_S = 0.25
 """Delay from one host to the next in sending network information, so that an aggregator isn't flooded with new
 connections."""
-CONFIRM_S = 60.0
-"""Time that gossip may need to declare an unresponsive host dead."""
-STARTUP_GRACE_S = 30.0
-"""Time that a returning host gets to start its services, before their failing checks alert separately."""
-PING_GRACE_MAX_S = 900.0
-"""Longest wait for a late heartbeat's next ping, after the host that receives the pings has returned."""
 
 
 class Stored(msgspec.Struct, omit_defaults=True):
@@ -100,11 +94,7 @@ class CheckNode:
         """Names of the heartbeats whose job has completed on this host since the agent started."""
         self._sent = 0
         self._serials = BoundedDict[str, tuple[int, int]]()
-        self._responded_s = BoundedDict[str, float]()
-        self._back_s = BoundedDict[str, float]()
-        """Monotonic time at which each host last came back online, by host id."""
-        self._restarted_s = -inf
-        """Time at which this node restarted with saved checks. Any other host may have been offline until then."""
+        self.outages = HostOutages(me, self.aggregator)
         self._plan_due_s = inf
         self._views_until_s = -inf
         self._lookup_due_s = inf
@@ -133,7 +123,7 @@ class CheckNode:
         self.aggregator.set_roster(roster, now.s)
         were_offline = [key for key, host in before.hosts.items() if not host.present]
         returned = [key for key in were_offline if key in roster.hosts and roster.hosts[key].present]
-        self._back_s |= dict.fromkeys(returned, now.s)
+        self.outages.record_return(returned, now.s)
         if self.commands is not None and not set(roster.aggregators).isdisjoint(returned):
             # This host may be the one that was offline, which can have made its commands fail.
             self.commands.repeat_failed(now.s)
@@ -235,7 +225,7 @@ class CheckNode:
         return items
 
     def receive(self, sender: str, update: Update, now: Now) -> None:
-        self.record_response(sender, now.s)
+        self.outages.record_response(sender, now.s)
         if update.serial <= self._serials.get(sender, (0, 0)):
             logger.debug("dropped a duplicate or outdated update from %s", sender)
             return
@@ -252,10 +242,6 @@ class CheckNode:
             self.has_unsaved_runs |= self.aggregator.put_runs(name, host, runs, first_hand=first_hand)
         for name, history in update.histories.items():
             self.aggregator.put_history(name, history, now)
-
-    def record_response(self, host: str, now_s: float) -> None:
-        """Records that a host was alive at `now_s`."""
-        self._responded_s[host] = now_s
 
     def put_own_runs(self, name: str, runs: Runs, now: Now) -> None:
         if runs.ended_at_ms != self.aggregator.runs.get(name, {}).get(self._me, Runs()).ended_at_ms:
@@ -465,72 +451,16 @@ class CheckNode:
 
     # --- queries
 
-    def unconfirmed_hosts(self) -> set[str]:
-        """Returns the ids of the hosts that seem online, but haven't responded since a check of their services went
-        down.
-
-        Such a host may be dead: gossip takes longer to detect that than two probes take to fail."""
-        hosts = self.aggregator.roster.hosts
-        return {
-            key
-            for status in self.aggregator.statuses.values()
-            if status.verdict.state == DOWN
-            for key in _needed_hosts(status)
-            if key in hosts and hosts[key].present and self._is_unconfirmed(key, status)
-        }
-
-    def _is_unconfirmed(self, host: str, status: CheckStatus) -> bool:
-        return host != self._me and self._responded_s.get(host, -inf) < status.since_s
-
-    def _is_absent(self, host: str, status: CheckStatus, now: Now) -> bool:
-        """Returns True if a host's own outage may explain a failing check: the host is unresponsive or has only just
-        returned."""
-        wait_s = SETTLE_S if status.target is None else STARTUP_GRACE_S + status.target.every_s
-        if status.check.command:
-            wait_s = STARTUP_GRACE_S + min(every_ms(status.check) / 1000, CONFIRM_S)
-        back_s = self._back_s.get(host, self._restarted_s)
-        was_offline = host in self._back_s or host == self._me
-        if host == status.verdict.ping_host and was_offline and now.s < back_s + PING_GRACE_MAX_S:
-            # Pings to an offline host are lost, so only the next one can show that the job works.
-            back_ms = round(now.ms - (now.s - back_s) * 1000)
-            wait_s = (next_ping_deadline_ms(status.check, back_ms) - back_ms) / 1000
-        is_awaited = self._is_unconfirmed(host, status) and now.s < status.since_s + CONFIRM_S
-        return is_awaited or now.s < back_s + wait_s
-
-    def excused_checks(self, now: Now) -> list[str]:
-        """Returns the names of the down checks that a host outage may explain.
-
-        That is the case if each host that the check depends on is unresponsive or has only just come back online.
-        """
-        return [
-            name
-            for name, status in self.aggregator.statuses.items()
-            if status.verdict.state == DOWN
-            and _needed_hosts(status)
-            and all(self._is_absent(host, status, now) for host in _needed_hosts(status))
-        ]
-
-    def command_states(self, now: Now) -> list[tuple[str, str, bool]]:
-        """Returns (host id, state, is_excused) for each host of each command check.
-
-        `is_excused` is True if the state is down, and the host is unresponsive or has only just come back online.
-        """
-        return [
-            (each.host.key, each.state, each.state == DOWN and self._is_absent(each.host.key, status, now))
-            for status in self.aggregator.statuses.values()
-            for each in status.host_states
-        ]
-
     def rows(self, query: Query, now: Now) -> list[ListedCheck]:
         """Returns the up-to-date rows of `qd checks`. Valid only on an aggregator."""
         self.aggregator.evaluate_due(now)
-        return check_rows(self.aggregator, query, partial(self._is_absent, now=now), now)
+        return check_rows(self.aggregator, query, partial(self.outages.is_absent, now=now), now)
 
     # --- files
 
     def restore(self, stored: Stored, now: Now) -> None:
         if any(not history.removed_ms for history in stored.histories.values()):
-            self._restarted_s = now.s
+            self.outages.record_restart(now.s)
         for name, history in stored.histories.items():
             self.aggregator.put_history(name, history, now)
         for name, by_host in stored.runs.items():
@@ -551,12 +481,6 @@ class CheckNode:
             if whole or name in aggregator.unsaved:
                 histories[name] = history
         return Stored(histories, aggregator.runs, self.views if whole else {}, self._down_commands)
-
-
-def _needed_hosts(status: CheckStatus) -> tuple[str, ...]:
-    """Returns the ids of the hosts whose outage would explain why a check is down."""
-    verdict = status.verdict
-    return (verdict.ping_host,) if verdict.ping_host else verdict.hosts
 
 
 def _unprobed_owners(check: CheckSpec, roster: Roster, owners: Owners) -> tuple[str, ...]:

@@ -149,10 +149,10 @@ def test_check_of_a_dead_host_is_never_down_without_naming_the_host_as_absent() 
     world.start("nas")
     world.run(25, note)
     node = world.aggregators()[1].node
-    assert blamed == {True} and node is not None and node.excused_checks(world.now) == ["files"]
+    assert blamed == {True} and node is not None and node.outages.excused_checks(world.now) == ["files"]
     world.run(10)
     assert [(host.node, host.absent) for host in world.rows()["files"].hosts] == [("nas", False)]
-    assert node.excused_checks(world.now) == []
+    assert node.outages.excused_checks(world.now) == []
 
 
 def test_failed_run_and_the_past_outlive_every_host_that_knew_them() -> None:

@@ -87,6 +87,45 @@ def test_history_has_exactly_the_real_outages_with_more_seeds(check, seed):
     play(check, seed)
 
 
+def play_partition_around_a_service(seed):
+    rng = random.Random(seed)
+    hosts = {f"n{number}": f"10.0.0.{number}" for number in range(1, 4 + seed % 3)}
+    every_s = rng.choice((10, 60))
+    world = World(hosts, [CheckSpec(name="wiki", url="http://10.0.0.1/", every=f"{every_s}s")], seed)
+    world.start()
+    world.run(90)
+
+    def would_alert():
+        rows = (world.rows(each)["wiki"] for each in world.aggregators())
+        return [row.state == "down" and not row.hosts[0].absent for row in rows]
+
+    world.split_off = set(rng.sample(list(hosts), rng.randint(1, 2)))
+    world.run(rng.uniform(100, 200))
+    world.split_off = set()
+    alerts = []
+    world.run(120, lambda: alerts.extend(would_alert()))
+    assert not any(alerts), seed
+
+    world.split_off = {"n1"}
+    world.statuses["10.0.0.1"] = None
+    world.run(100)
+    world.split_off = set()
+    world.run(35 + every_s)
+    assert all(would_alert()), seed
+
+
+@pytest.mark.slow_variants
+@pytest.mark.parametrize("seed", range(6))
+def test_check_of_a_host_alerts_after_a_partition_only_if_its_service_is_down(seed):
+    play_partition_around_a_service(seed)
+
+
+@pytest.mark.soak
+def test_check_of_a_host_alerts_after_many_more_partitions_only_if_its_service_is_down(rng):
+    for _ in range(200):
+        play_partition_around_a_service(rng.getrandbits(32))
+
+
 @pytest.mark.parametrize(("still_failing", "state"), [((), "up"), (("n2",), "down")])
 def test_returning_host_repeats_a_failed_command_and_no_older_result_counts(still_failing, state):
     world = started(replace(QUEUE, every="5m", failures=1))

@@ -66,7 +66,7 @@ class Site(Mesh):
         self.node.set_hosts(hosts, now)
         for host in hosts:
             if host.present:
-                self.node.record_response(host.key, now.s)
+                self.node.outages.record_response(host.key, now.s)
         self.checks = Listing.of([replace(row, mesh="alpha") for row in self.node.rows(Query(), now)]).rows
         super()._read_rows()
 

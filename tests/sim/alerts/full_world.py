@@ -18,8 +18,8 @@ from agent.alerts.track.tracker import AlertTracker
 from agent.chain.admin.admin_state import AdminState, Job
 from agent.checks.aggregator import Aggregator, TimedResult
 from agent.checks.aggregator import Now as Moment
-from agent.checks.check_node import STARTUP_GRACE_S
 from agent.checks.check_rows import check_rows
+from agent.checks.host_outages import STARTUP_GRACE_S
 from agent.checks.probers import Host as Member
 from agent.checks.probers import Roster
 from agent.checks.reports import Probed

@@ -80,7 +80,7 @@ class World:
         self.has_proxies = False
         """True if a proxy answers 502 to every request while its line is lost."""
         self.split_off: set[str] = set()
-        """Hosts that reach the targets, but not the other hosts."""
+        """Hosts that reach outside targets, but not the other hosts and their services."""
         self.loss = 0.0
         self.probed: set[tuple[str, str]] = set()
         """Names of host and check of all probes."""
@@ -135,8 +135,8 @@ class World:
         aggregator = aggregator or self.aggregators()[0]
         assert aggregator.node is not None
         for other in self.running():
-            if other.key in aggregator.node.unconfirmed_hosts() and self._reaches(aggregator, other):
-                aggregator.node.record_response(other.key, self.now_s)
+            if other.key in aggregator.node.outages.unconfirmed_hosts() and self._reaches(aggregator, other):
+                aggregator.node.outages.record_response(other.key, self.now_s)
         return {row.name: row for row in aggregator.node.rows(query or Query(), self.now)}
 
     def cut_off_hosts(self, aggregator: Machine | None = None) -> list[str]:
@@ -152,9 +152,13 @@ class World:
             (machine.site, site_of(address))
         )
 
+    def _is_same_side(self, one: Machine, other: Machine) -> bool:
+        return (one.name in self.split_off) == (other.name in self.split_off)
+
     def _reaches(self, one: Machine, other: Machine) -> bool:
-        is_same_side = (one.name in self.split_off) == (other.name in self.split_off)
-        return other.node is not None and is_same_side and self._has_route(one, other.address)
+        return (
+            other.node is not None and self._is_same_side(one, other) and self._has_route(one, other.address)
+        )
 
     def _resolve(self, machine: Machine, name: str) -> str | None:
         return machine.names.get(name) or (None if machine.site in self.lost_lines else self.dns.get(name))
@@ -229,8 +233,10 @@ class World:
         if self.has_proxies and me.site in self.lost_lines and is_public(address):
             return ProbeResult(result="http", detail="502", status=502, address=address, took_ms=1)
         status = self.statuses.get(address, 200)
+        owners = (each for each in self.machines.values() if each.address == address)
         if (
             status is None
+            or not all(self._is_same_side(me, owner) for owner in owners)
             or not self._has_route(me, address)
             or not (is_public(address) or site_of(address) == me.site)
         ):

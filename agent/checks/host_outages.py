@@ -1,0 +1,120 @@
+"""Decides whether the outage of a host, or a network partition, may explain why a check is down. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from math import inf
+
+from agent.checks.aggregator import SETTLE_S, Aggregator, CheckStatus, Now, TimedResult
+from agent.checks.heartbeat_verdict import next_ping_deadline_ms
+from agent.core.lists.checks import DOWN
+from agent.spec.check_rules import every_ms
+from discovery.bounded_dict import BoundedDict
+
+CONFIRM_S = 60.0
+"""Time that gossip may need to declare an unresponsive host dead."""
+STARTUP_GRACE_S = 30.0
+"""Time that a returning host gets to start its services, before their failing checks alert separately."""
+PING_GRACE_MAX_S = 900.0
+"""Longest wait for a late heartbeat's next ping, after the host that receives the pings has returned."""
+
+
+class HostOutages:
+    """Tracks when each host last responded or came back online, as the node `me` saw it."""
+
+    def __init__(self, me: str, aggregator: Aggregator) -> None:
+        self._me = me
+        self._aggregator = aggregator
+        self._responded_s = BoundedDict[str, float]()
+        self._back_s = BoundedDict[str, float]()
+        """Monotonic time at which each host last came back online, by host id."""
+        self._restarted_s = -inf
+        """Time at which this node restarted with saved checks. Any other host may have been offline until then."""
+
+    def record_response(self, host: str, now_s: float) -> None:
+        """Records that a host was alive at `now_s`."""
+        self._responded_s[host] = now_s
+
+    def record_return(self, hosts: Iterable[str], now_s: float) -> None:
+        self._back_s |= dict.fromkeys(hosts, now_s)
+
+    def record_restart(self, now_s: float) -> None:
+        self._restarted_s = now_s
+
+    def unconfirmed_hosts(self) -> set[str]:
+        """Returns the ids of the hosts that seem online, but haven't responded since a check of their services went
+        down.
+
+        Such a host may be dead: gossip takes longer to detect that than two probes take to fail."""
+        hosts = self._aggregator.roster.hosts
+        return {
+            key
+            for status in self._aggregator.statuses.values()
+            if status.verdict.state == DOWN
+            for key in _needed_hosts(status)
+            if key in hosts and hosts[key].present and self._is_unconfirmed(key, status)
+        }
+
+    def _is_unconfirmed(self, host: str, status: CheckStatus) -> bool:
+        return host != self._me and self._responded_s.get(host, -inf) < status.since_s
+
+    def is_absent(self, host: str, status: CheckStatus, now: Now) -> bool:
+        """Returns True if a host's own outage may explain a failing check: the host is unresponsive or has only just
+        returned."""
+        wait_s = SETTLE_S if status.target is None else STARTUP_GRACE_S + status.target.every_s
+        if status.check.command:
+            wait_s = STARTUP_GRACE_S + min(every_ms(status.check) / 1000, CONFIRM_S)
+        back_s = self._back_s.get(host, self._restarted_s)
+        was_offline = host in self._back_s or host == self._me
+        if host == status.verdict.ping_host and was_offline and now.s < back_s + PING_GRACE_MAX_S:
+            # Pings to an offline host are lost, so only the next one can show that the job works.
+            back_ms = round(now.ms - (now.s - back_s) * 1000)
+            wait_s = (next_ping_deadline_ms(status.check, back_ms) - back_ms) / 1000
+        is_awaited = self._is_unconfirmed(host, status) and now.s < status.since_s + CONFIRM_S
+        return is_awaited or now.s < back_s + wait_s or self._failed_only_beyond_partition(status)
+
+    def _failed_only_beyond_partition(self, status: CheckStatus) -> bool:
+        """Returns True if every failed probe of a check began while this node couldn't reach the probing host.
+
+        If the check's host was on this node's side of a network partition, this node never saw that host return. The
+        other side's failures arrive when the partition heals, and only their next probes show whether the service works.
+        """
+        hosts = self._aggregator.roster.hosts
+
+        def is_from_other_side(timed: TimedResult) -> bool:
+            began_s = timed.at_s - timed.result.took_ms / 1000
+            is_offline = timed.host in hosts and not hosts[timed.host].present
+            return is_offline or began_s <= self._back_s.get(timed.host, -inf)
+
+        failures = [timed for timed in status.results if timed.result.is_failing]
+        return bool(failures) and all(map(is_from_other_side, failures))
+
+    def excused_checks(self, now: Now) -> list[str]:
+        """Returns the names of the down checks that a host outage may explain.
+
+        That is the case if each host that the check depends on is unresponsive or has only just come back online.
+        """
+        return [
+            name
+            for name, status in self._aggregator.statuses.items()
+            if status.verdict.state == DOWN
+            and _needed_hosts(status)
+            and all(self.is_absent(host, status, now) for host in _needed_hosts(status))
+        ]
+
+    def command_states(self, now: Now) -> list[tuple[str, str, bool]]:
+        """Returns (host id, state, is_excused) for each host of each command check.
+
+        `is_excused` is True if the state is down, and the host is unresponsive or has only just come back online.
+        """
+        return [
+            (each.host.key, each.state, each.state == DOWN and self.is_absent(each.host.key, status, now))
+            for status in self._aggregator.statuses.values()
+            for each in status.host_states
+        ]
+
+
+def _needed_hosts(status: CheckStatus) -> tuple[str, ...]:
+    """Returns the ids of the hosts whose outage would explain why a check is down."""
+    verdict = status.verdict
+    return (verdict.ping_host,) if verdict.ping_host else verdict.hosts
