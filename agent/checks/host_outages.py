@@ -28,6 +28,7 @@ class HostOutages:
         self._responded_s = BoundedDict[str, float]()
         self._back_s = BoundedDict[str, float]()
         """Monotonic time at which each host last came back online, by host id."""
+        self._latest_return_s = -inf
         self._restarted_s = -inf
         """Time at which this node restarted with saved checks. Any other host may have been offline until then."""
 
@@ -36,7 +37,9 @@ class HostOutages:
         self._responded_s[host] = now_s
 
     def record_return(self, hosts: Iterable[str], now_s: float) -> None:
-        self._back_s |= dict.fromkeys(hosts, now_s)
+        for host in hosts:
+            self._back_s[host] = now_s
+            self._latest_return_s = now_s
 
     def record_restart(self, now_s: float) -> None:
         self._restarted_s = now_s
@@ -71,23 +74,25 @@ class HostOutages:
             back_ms = round(now.ms - (now.s - back_s) * 1000)
             wait_s = (next_ping_deadline_ms(status.check, back_ms) - back_ms) / 1000
         is_awaited = self._is_unconfirmed(host, status) and now.s < status.since_s + CONFIRM_S
-        return is_awaited or now.s < back_s + wait_s or self._failed_only_beyond_partition(status)
+        return is_awaited or now.s < back_s + wait_s or self._failed_only_during_partition(status)
 
-    def _failed_only_beyond_partition(self, status: CheckStatus) -> bool:
-        """Returns True if every failed probe of a check began while this node couldn't reach the probing host.
+    def _failed_only_during_partition(self, status: CheckStatus) -> bool:
+        """Returns True if a network partition may have caused every failed probe of a check.
 
-        If the check's host was on this node's side of a network partition, this node never saw that host return. The
-        other side's failures arrive when the partition heals, and only their next probes show whether the service works.
+        If the check's host was on this node's side of the partition, this node never saw that host return. Only the
+        first probes after the partition show whether the service works.
         """
-        hosts = self._aggregator.roster.hosts
-
-        def is_from_other_side(timed: TimedResult) -> bool:
-            began_s = timed.at_s - timed.result.took_ms / 1000
-            is_offline = timed.host in hosts and not hosts[timed.host].present
-            return is_offline or began_s <= self._back_s.get(timed.host, -inf)
-
         failures = [timed for timed in status.results if timed.result.is_failing]
-        return bool(failures) and all(map(is_from_other_side, failures))
+        return bool(failures) and all(map(self._began_during_partition, failures))
+
+    def _began_during_partition(self, probe: TimedResult) -> bool:
+        began_s = probe.at_s - probe.result.took_ms / 1000
+        if probe.host == self._me:
+            # When another host returns, this host may be the one whose cable was unplugged.
+            return began_s <= self._latest_return_s
+        prober = self._aggregator.roster.hosts.get(probe.host)
+        is_offline = prober is not None and not prober.present
+        return is_offline or began_s <= self._back_s.get(probe.host, -inf)
 
     def excused_checks(self, now: Now) -> list[str]:
         """Returns the names of the down checks that a host outage may explain.

@@ -61,8 +61,8 @@ def _ip_link(host: NspawnHost, words: str) -> None:
     run("nsenter", "--net", f"--target={host.init_pid}", "ip", "link", *words.split())
 
 
-def cable(state: str) -> Action:
-    return lambda lab: _ip_link(lab.host, f"set host0 {state}")
+def cable(state: str, name: str = "web-3") -> Action:
+    return lambda lab: _ip_link(lab.network[name], f"set host0 {state}")
 
 
 def unplug(*names: str) -> Action:

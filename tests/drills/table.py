@@ -33,6 +33,8 @@ CHECK_S = check_notice_s(s.EVERY_S)
 
 SHOP = check("shop", f"http://{s.SITE}/", 'contains = "welcome"')
 NGINX = check("shop", "http://web-3/")
+SENDER_NGINX = '[[check]]\nname = "shop"\nurl = "http://web-1/"\n'
+"""With the default interval, failed probes remain the latest results for a while after the cure."""
 PUBLIC_SITES = "".join(check(name, f"https://{name}.example.test:8080/") for name in s.NAMES[:2])
 EACH_MINUTE = s.heartbeat("backup", "* * * * *", "30s", 'timezone = "Europe/Berlin"')
 ONLY_BY_MAIL = '[[alert]]\nname = "check failed"\nto = ["mail"]\n'
@@ -83,6 +85,8 @@ def container_drills(engine: str) -> list[Drill]:
 HOST = [
     Drill("plug-pulled", do=unplug("web-3"), cure=boot("web-3"), rings=host_down("no answer")),
     Drill("cable-pulled", do=s.cable("down"), cure=s.cable("up"), rings=host_down("no answer")),
+    Drill("cable-of-sender-pulled", spec=SENDER_NGINX, do=s.cable("down", "web-1"), cure=s.cable("up", "web-1"),
+          rings=Rings("host down", "host down, web-1", "no answer", DEATH_S), lasts_s=100),
     Drill("agent-frozen", prepare=s.agent_setting("WatchdogSec=1h"),  # else systemd cures it within a minute
           do=freeze("quarterdeck"), cure=thaw("quarterdeck"), rings=host_down("no answer", HANG_S)),
     Drill("agent-stopped", prepare=s.agent_setting("Environment=QD_BACK_WITHIN=20s"), spec=NGINX,

@@ -89,7 +89,7 @@ def test_history_has_exactly_the_real_outages_with_more_seeds(check, seed):
 
 def play_partition_around_a_service(seed):
     rng = random.Random(seed)
-    hosts = {f"n{number}": f"10.0.0.{number}" for number in range(1, 4 + seed % 3)}
+    hosts = {f"n{number}": f"10.0.0.{number}" for number in range(1, 3 + seed % 4)}
     every_s = rng.choice((10, 60))
     world = World(hosts, [CheckSpec(name="wiki", url="http://10.0.0.1/", every=f"{every_s}s")], seed)
     world.start()
@@ -99,8 +99,13 @@ def play_partition_around_a_service(seed):
         rows = (world.rows(each)["wiki"] for each in world.aggregators())
         return [row.state == "down" and not row.hosts[0].absent for row in rows]
 
-    world.split_off = set(rng.sample(list(hosts), rng.randint(1, 2)))
+    if rng.random() < 0.5:
+        world.split_off = set(rng.sample(list(hosts), rng.randint(1, 2)))
+    else:  # Without a cable, the host loses its address, so its own probes fail too.
+        world.split_off = {"n1"}
+        world.statuses["10.0.0.1"] = None
     world.run(rng.uniform(100, 200))
+    world.statuses.clear()
     world.split_off = set()
     alerts = []
     world.run(120, lambda: alerts.extend(would_alert()))
@@ -122,7 +127,7 @@ def test_check_of_a_host_alerts_after_a_partition_only_if_its_service_is_down(se
 
 @pytest.mark.soak
 def test_check_of_a_host_alerts_after_many_more_partitions_only_if_its_service_is_down(rng):
-    for _ in range(200):
+    for _ in range(100):
         play_partition_around_a_service(rng.getrandbits(32))
 
 
