@@ -123,7 +123,7 @@ class CheckNode:
         self.aggregator.set_roster(roster, now.s)
         were_offline = [key for key, host in before.hosts.items() if not host.present]
         returned = [key for key in were_offline if key in roster.hosts and roster.hosts[key].present]
-        self.outages.record_return(returned, now.s)
+        self.outages.record_roster_change(before, returned, now.s)
         if self.commands is not None and not set(roster.aggregators).isdisjoint(returned):
             # This host may be the one that was offline, which can have made its commands fail.
             self.commands.repeat_failed(now.s)

@@ -7,7 +7,8 @@ from math import inf
 
 from agent.checks.aggregator import SETTLE_S, Aggregator, CheckStatus, Now, TimedResult
 from agent.checks.heartbeat_verdict import next_ping_deadline_ms
-from agent.core.lists.checks import DOWN
+from agent.checks.probers import Roster
+from agent.core.lists.checks import CONNECT, DOWN, NAME
 from agent.spec.check_rules import every_ms
 from discovery.bounded_dict import BoundedDict
 
@@ -29,6 +30,8 @@ class HostOutages:
         self._back_s = BoundedDict[str, float]()
         """Monotonic time at which each host last came back online, by host id."""
         self._latest_return_s = -inf
+        self._alone_since_s: float | None = None
+        """Time at which this node lost the last of its peers. None while it has a peer, or if it never had one."""
         self._restarted_s = -inf
         """Time at which this node restarted with saved checks. Any other host may have been offline until then."""
 
@@ -36,10 +39,18 @@ class HostOutages:
         """Records that a host was alive at `now_s`."""
         self._responded_s[host] = now_s
 
-    def record_return(self, hosts: Iterable[str], now_s: float) -> None:
-        for host in hosts:
+    def record_roster_change(self, before: Roster, returned: Iterable[str], now_s: float) -> None:
+        """Records that the aggregator's roster has replaced `before`. `returned` has the hosts that are online again."""
+        if self._has_peers(self._aggregator.roster):
+            self._alone_since_s = None
+        elif self._has_peers(before):
+            self._alone_since_s = now_s
+        for host in returned:
             self._back_s[host] = now_s
             self._latest_return_s = now_s
+
+    def _has_peers(self, roster: Roster) -> bool:
+        return any(host.present and key != self._me for key, host in roster.hosts.items())
 
     def record_restart(self, now_s: float) -> None:
         self._restarted_s = now_s
@@ -83,7 +94,10 @@ class HostOutages:
         first probes after the partition show whether the service works.
         """
         failures = [timed for timed in status.results if timed.result.is_failing]
-        return bool(failures) and all(map(self._began_during_partition, failures))
+        return bool(failures) and all(
+            self._began_during_partition(probe) or self._may_lack_own_network(probe, status)
+            for probe in failures
+        )
 
     def _began_during_partition(self, probe: TimedResult) -> bool:
         began_s = probe.at_s - probe.result.took_ms / 1000
@@ -93,6 +107,18 @@ class HostOutages:
         prober = self._aggregator.roster.hosts.get(probe.host)
         is_offline = prober is not None and not prober.present
         return is_offline or began_s <= self._back_s.get(probe.host, -inf)
+
+    def _may_lack_own_network(self, probe: TimedResult, status: CheckStatus) -> bool:
+        """Returns True if this host's probe has reached nothing since the host lost all its peers.
+
+        A host without a link loses its address and its name server, so it can't reach its own services either.
+        """
+        if probe.host != self._me or self._alone_since_s is None or status.target is None:
+            return False
+        has_reached_nothing = probe.result.step in (NAME, CONNECT) and not probe.result.answer
+        # A later failure has another cause, which the last surviving host must report.
+        detection_s = status.target.failures * status.target.every_s + CONFIRM_S
+        return has_reached_nothing and 0 <= status.since_s - self._alone_since_s <= detection_s
 
     def excused_checks(self, now: Now) -> list[str]:
         """Returns the names of the down checks that a host outage may explain.

@@ -104,10 +104,10 @@ def play_partition_around_a_service(seed):
     else:  # Without a cable, the host loses its address, so its own probes fail too.
         world.split_off = {"n1"}
         world.statuses["10.0.0.1"] = None
-    world.run(rng.uniform(100, 200))
+    alerts = []
+    world.run(rng.uniform(100, 200), lambda: alerts.extend(would_alert()))
     world.statuses.clear()
     world.split_off = set()
-    alerts = []
     world.run(120, lambda: alerts.extend(would_alert()))
     assert not any(alerts), seed
 
@@ -129,6 +129,20 @@ def test_check_of_a_host_alerts_after_a_partition_only_if_its_service_is_down(se
 def test_check_of_a_host_alerts_after_many_more_partitions_only_if_its_service_is_down(rng):
     for _ in range(100):
         play_partition_around_a_service(rng.getrandbits(32))
+
+
+@pytest.mark.parametrize(
+    ("alone_s", "status"), [(0, 502), (120, None)], ids=["bad response", "later timeout"]
+)
+def test_last_survivor_alerts_about_its_own_service(alone_s, status):
+    world = started(CheckSpec(name="wiki", url="http://10.0.0.1/", every="10s"))
+    world.kill("n2")
+    world.kill("n3")
+    world.run(alone_s)
+    world.statuses["10.0.0.1"] = status
+    world.run(60)
+    row = world.rows()["wiki"]
+    assert row.state == "down" and not row.hosts[0].absent
 
 
 @pytest.mark.parametrize(("still_failing", "state"), [((), "up"), (("n2",), "down")])
