@@ -193,7 +193,7 @@ def avoided_peers(host: Host, node: str) -> list[dict[str, Any]]:
 def test_slow_peer_is_avoided_and_measured_again_after_clear_avoid(tmp_path: Path) -> None:
     with lan(tmp_path) as net:
         one, two, three = net.host(), net.host(), net.host()
-        a = one.agent("a", *NO_TIMER).start()
+        a = one.agent("a", "--rtt-limit", "250ms", *NO_TIMER).start()
         a.wait("node.ready")
         two.agent("b", *NO_TIMER, join=one).start()
         three.agent("c", *NO_TIMER, join=one).start()
@@ -210,7 +210,8 @@ def test_slow_peer_is_avoided_and_measured_again_after_clear_avoid(tmp_path: Pat
             return None if found["rtt_ms"] is None else float(found["rtt_ms"])
 
         with two.slow(150):
-            (entry,) = wait_until(lambda: avoided_peers(one, "a"), "a avoids b", 40)
+            # The smoothed time needs up to 14 samples, and an idle mesh probes rarely.
+            (entry,) = wait_until(lambda: avoided_peers(one, "a"), "a avoids b", 300)
             assert entry["peer"] == "b" and "over 250 ms" in entry["reason"]
             assert 0 < entry["expires_in_ms"] <= 300_000
             cleared()

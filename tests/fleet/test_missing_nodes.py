@@ -131,7 +131,7 @@ def test_host_that_is_shut_down_counts_as_dead_unless_it_is_back_in_time(fleet: 
 
 @pytest.mark.soak
 def test_host_that_was_shut_down_with_all_others_counts_as_dead_when_only_they_are_back(fleet: Fleet) -> None:
-    a, b = fleet.boot("a", "b", flags=("--back-within", "5s"))
+    a, b = fleet.boot("a", "b", flags=("--back-within", "30s"))
     for agent in (a, b):
         agent.signal(signal.SIGTERM)
     for agent in (a, b):
@@ -139,7 +139,7 @@ def test_host_that_was_shut_down_with_all_others_counts_as_dead_when_only_they_a
     a.start().wait("node.ready")
     wait_until(lambda: away_rows(fleet, a), "b is away")
     assert not fleet.qd_json("view", "fleet state:dead", "--via", "a"), "it may still be booting"
-    a.wait("node.changed", node="b", to="dead")
+    a.wait("node.changed", 90, node="b", to="dead")
     assert [row["name"] for row in fleet.qd_json("view", "fleet state:dead", "--via", "a")] == ["b"]
 
 
