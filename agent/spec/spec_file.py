@@ -298,8 +298,8 @@ class CheckSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     count: Annotated[int, Meta(ge=1, le=64)] | None = None
     """Number of hosts that probe. Default: 3."""
     secrets: Annotated[dict[str, SecretName], Meta(max_length=16)] = {}
-    """Headers that get the value of a [secret](programs.md#secrets): `{ Authorization = "shop-token" }`. They are omitted
-    if a redirect leads to another origin."""
+    """Maps a header to the name of a [secret](programs.md#secrets), as in `{ Authorization = "shop-token" }`. The probe
+    sends the secret's value, except if a redirect leads to another origin."""
     verify: bool = True
     """`false` accepts any certificate, and old versions of TLS."""
     tls_name: Annotated[str, Meta(min_length=1, max_length=253)] | None = None
