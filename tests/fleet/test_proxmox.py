@@ -9,6 +9,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from agent.process.home.home import read_identity
+from discovery.identity import Identity
 from tests.agent.host.services.guests.proxmox.fake_node import FakeNode, Kernel
 from tests.fleet.alert_receiver import AlertReceiver
 from tests.fleet.harness import Fleet
@@ -98,10 +100,24 @@ def test_crash_notifies_once_and_a_requested_stop_does_not(fleet, node, tmp_path
     assert commands(node) == [f"pct shutdown {CONTAINER_ID}", "qm start 100"]
 
 
+def give_higher_id_than_pve1(fleet, name):
+    """Of the agents on one machine, the lowest id reports failed services. Only pve1 can see the guests."""
+    state = fleet.home / "state" / "alpha"
+    pve1 = read_identity(state / "pve1" / "identity_ed25519", "node key")
+    identity = Identity.generate()
+    while identity.id < pve1.id:
+        identity = Identity.generate()
+    (state / name).mkdir(mode=0o700)
+    key_file = state / name / "identity_ed25519"
+    key_file.touch(0o600)
+    key_file.write_bytes(identity.to_openssh())
+
+
 @pytest.mark.soak
 def test_crash_notifies_once_beside_an_agent_of_0_6_0(fleet, node, tmp_path):
     code = code_of("0.6.0", tmp_path / "code")
     new = fleet.agents["pve1"]
+    give_higher_id_than_pve1(fleet, "old")
     old = released_agent(fleet, "old", code).start()
     fleet.converged([new, old])
     with AlertReceiver() as receiver:
