@@ -32,8 +32,10 @@ GROUPS = table.GROUPS | machine_table.GROUPS
 ON_MACHINE = {drill.name for drills in machine_table.GROUPS.values() for drill in drills}
 DRILLS = {drill.name: drill for drills in GROUPS.values() for drill in drills}
 PACES = ("calm", "slow")
-AT_ONCE, MACHINES_AT_ONCE = 12, 5
-"""A drill mostly waits. Its four hosts take about 500 MB, and the test machine 1 GB more."""
+AT_ONCE = 12
+"""A drill mostly waits. Its four hosts take about 500 MB."""
+MACHINES_AT_ONCE = min(5, os.cpu_count() or 1)
+"""A test machine takes 1 GB more. On a slow processor it needs a whole core, or its agent misses gossip's deadlines."""
 FORK = multiprocessing.get_context("fork")
 BOOTS = FORK.Semaphore(os.cpu_count() or 1)
 """Booting takes nearly all of a drill's processor time. More at once would make the calm hosts of other drills slow."""
