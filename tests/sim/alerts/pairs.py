@@ -237,6 +237,11 @@ class Pairs:
         if what == "systemd":  # from now on nobody can see the unit
             for truth in self.truths:
                 truth.due_s = math.inf if truth.name[0] == "unit" and truth.due_s > now_s else truth.due_s
+        if what == "unit" and victim.end:
+            # The site now refuses connections, as it would during a reboot. The manual allows three minutes for that.
+            for truth in self.truths:
+                if truth.name[0] == "site" and truth.due_s > now_s:
+                    truth.due_s += 180
         self._note(f"{what} on {victim.name}")
 
     def _due_s(self, what: str, from_s: float) -> float:
