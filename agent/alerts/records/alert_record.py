@@ -207,8 +207,7 @@ def merge_records(alert: Alert, other: Alert) -> Alert:
     if other is alert:
         return alert
     fields = _merged_deliveries(alert, other)
-    # If only `other` has resolved, copy the resolution's time, text and reason.
-    if alert.over_ms is None and other.over_ms is not None:
+    if _has_first_resolution(other, alert):
         fields |= {
             "over_ms": other.over_ms,
             "end": other.end,
@@ -220,6 +219,16 @@ def merge_records(alert: Alert, other: Alert) -> Alert:
         fields["steps"] = sorted({*(alert.steps or ()), *other.steps})[:LISTED_MAX]
         fields["worse_ms"] = max(alert.worse_ms or 0, other.worse_ms or 0) or None
     return msgspec.structs.replace(alert, **fields)
+
+
+def _has_first_resolution(other: Alert, alert: Alert) -> bool:
+    """Returns True if only the record `other` has resolved, or if `other` resolved earlier and a receiver was notified.
+
+    A node that was cut off notices a recovery late. With that node's time, the alert would seem to cover a later outage.
+    """
+    if other.over_ms is None:
+        return False
+    return alert.over_ms is None or (bool(other.ended) and other.over_ms < alert.over_ms)
 
 
 def _merged_routing(alert: Alert, other: Alert) -> dict[str, object]:

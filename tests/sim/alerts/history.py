@@ -290,9 +290,21 @@ class History:
         for first, second in combinations(beginnings, 2):
             if first.receiver != second.receiver or not _named(second) <= _named(first):
                 continue
+            if self._is_new_after_outage(first, second):
+                continue
             is_known = first.sender is second.sender or not self._may_not_know(first, second)
             if is_known and not first.alert.is_event and self._is_same_trouble(first, second):
                 yield f"twice: {_line(first)} and {_line(second)}"
+
+    def _is_new_after_outage(self, first: Arrival, second: Arrival) -> bool:
+        """Returns True if another rule first saw a crash loop after its host was down, and too late to be suppressed."""
+        node = second.alert.node
+        began_s = _seconds(second.alert.began_ms)
+        first_began_s = _seconds(first.alert.began_ms)
+        is_other_rule = first.alert.name != second.alert.name and _named(second) == {("crash", node)}
+        is_late = began_s > max(first.at_s, first_began_s + 180)
+        was_down = self._ever(first_began_s, began_s, lambda moment: ("down", node) in moment.troubles)
+        return is_other_rule and is_late and was_down
 
     def _is_same_trouble(self, first: Arrival, second: Arrival) -> bool:
         """Returns True if all that one message named has lasted until the next, or until the boot that this reports."""
