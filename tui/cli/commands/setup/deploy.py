@@ -62,7 +62,7 @@ if TYPE_CHECKING:
     "--bind",
     metavar="INTERFACE|NETWORK",
     help="Restrict the agents' mesh traffic to this interface or network, such as tailscale0 or 100.64.0.0/10. `::` "
-    "removes the restriction. Without this option, a deployed host keeps its setting.",
+    "removes the restriction. Without this option, a new host is unrestricted, and a deployed host keeps its setting.",
 )
 @click.option(
     "--metrics",
