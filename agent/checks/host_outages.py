@@ -7,7 +7,7 @@ from math import inf
 
 from agent.checks.aggregator import SETTLE_S, Aggregator, CheckStatus, Now, TimedResult
 from agent.checks.heartbeat_verdict import next_ping_deadline_ms
-from agent.checks.probers import Roster
+from agent.checks.probers import Host, Roster
 from agent.core.lists.checks import CONNECT, DOWN, NAME
 from agent.spec.check_rules import every_ms
 from discovery.bounded_dict import BoundedDict
@@ -31,7 +31,7 @@ class HostOutages:
         """Monotonic time at which each host last came back online, by host id."""
         self._latest_return_s = -inf
         self._alone_since_s: float | None = None
-        """Time at which this node lost the last of its peers. None while it has a peer, or if it never had one."""
+        """Time at which this node lost the last of its peers. None while a peer is online, or if there are none."""
         self._restarted_s = -inf
         """Time at which this node restarted with saved checks. Any other host may have been offline until then."""
 
@@ -41,16 +41,20 @@ class HostOutages:
 
     def record_roster_change(self, before: Roster, returned: Iterable[str], now_s: float) -> None:
         """Records that the aggregator's roster has replaced `before`. `returned` has the hosts that are online again."""
-        if self._has_peers(self._aggregator.roster):
+        peers = self._peers_in(self._aggregator.roster)
+        is_alone = bool(peers) and not any(peer.present for peer in peers)
+        if not is_alone:
             self._alone_since_s = None
-        elif self._has_peers(before):
+        elif any(peer.present for peer in self._peers_in(before)):
             self._alone_since_s = now_s
         for host in returned:
             self._back_s[host] = now_s
             self._latest_return_s = now_s
 
-    def _has_peers(self, roster: Roster) -> bool:
-        return any(host.present and key != self._me for key, host in roster.hosts.items())
+    def _peers_in(self, roster: Roster) -> list[Host]:
+        """Returns the other hosts whose absence raises an alert. A closed console is no sign of a network failure."""
+        others = (host for key, host in roster.hosts.items() if key != self._me)
+        return [host for host in others if host.is_server and not host.may_stay_off]
 
     def record_restart(self, now_s: float) -> None:
         self._restarted_s = now_s

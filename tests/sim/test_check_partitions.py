@@ -145,6 +145,21 @@ def test_last_survivor_alerts_about_its_own_service(alone_s, status):
     assert row.state == "down" and not row.hosts[0].absent
 
 
+def test_only_server_alerts_about_a_timeout_just_after_the_laptop_has_left():
+    world = World(
+        {"n1": "10.0.0.1", "laptop": "10.0.0.2"},
+        [CheckSpec(name="wiki", url="http://10.0.0.1/", every="10s")],
+    )
+    world.machines["laptop"].is_workstation = True
+    world.start()
+    world.run(30)
+    world.kill("laptop")
+    world.statuses["10.0.0.1"] = None
+    world.run(60)
+    row = world.rows()["wiki"]
+    assert row.state == "down" and not row.hosts[0].absent
+
+
 @pytest.mark.parametrize(("still_failing", "state"), [((), "up"), (("n2",), "down")])
 def test_returning_host_repeats_a_failed_command_and_no_older_result_counts(still_failing, state):
     world = started(replace(QUEUE, every="5m", failures=1))

@@ -47,6 +47,7 @@ class Machine:
     heard_s: dict[str, float] = field(default_factory=dict)
     seen: tuple[tuple[bool, int], ...] = ()
     is_read_only: bool = False
+    is_workstation: bool = False
 
     @property
     def key(self) -> str:
@@ -180,6 +181,7 @@ class World:
                     addresses=(each.address,),
                     present=present,
                     is_read_only=each.is_read_only,
+                    workstation=each.is_workstation,
                     incarnation=incarnation,
                 )
                 for each, (present, incarnation) in zip(self.machines.values(), seen, strict=True)
