@@ -34,7 +34,7 @@ CHECK_S = check_notice_s(s.EVERY_S)
 SHOP = check("shop", f"http://{s.SITE}/", 'contains = "welcome"')
 NGINX = check("shop", "http://web-3/")
 SENDER_NGINX = '[[check]]\nname = "shop"\nurl = "http://web-1/"\n'
-"""With the default interval, failed probes remain the latest results for a while after the cure."""
+"""With the default interval, failed probes remain the latest results for a while after the cable is back."""
 PUBLIC_SITES = "".join(check(name, f"https://{name}.example.test:8080/") for name in s.NAMES[:2])
 EACH_MINUTE = s.heartbeat("backup", "* * * * *", "30s", 'timezone = "Europe/Berlin"')
 ONLY_BY_MAIL = '[[alert]]\nname = "check failed"\nto = ["mail"]\n'
