@@ -18,6 +18,9 @@ STARTUP_GRACE_S = 30.0
 """Time that a returning host gets to start its services, before their failing checks alert separately."""
 PING_GRACE_MAX_S = 900.0
 """Longest wait for a late heartbeat's next ping, after the host that receives the pings has returned."""
+ALONE_HOLD_S = 600.0
+"""Longest time for which a host without peers blames its own network for a failing check. The peers may be down for
+good, and then no other host can report the service."""
 
 
 class HostOutages:
@@ -89,9 +92,9 @@ class HostOutages:
             back_ms = round(now.ms - (now.s - back_s) * 1000)
             wait_s = (next_ping_deadline_ms(status.check, back_ms) - back_ms) / 1000
         is_awaited = self._is_unconfirmed(host, status) and now.s < status.since_s + CONFIRM_S
-        return is_awaited or now.s < back_s + wait_s or self._failed_only_during_partition(status)
+        return is_awaited or now.s < back_s + wait_s or self._failed_only_during_partition(status, now)
 
-    def _failed_only_during_partition(self, status: CheckStatus) -> bool:
+    def _failed_only_during_partition(self, status: CheckStatus, now: Now) -> bool:
         """Returns True if a network partition may have caused every failed probe of a check.
 
         If the check's host was on this node's side of the partition, this node never saw that host return. Only the
@@ -99,7 +102,7 @@ class HostOutages:
         """
         failures = [timed for timed in status.results if timed.result.is_failing]
         return bool(failures) and all(
-            self._began_during_partition(probe) or self._may_lack_own_network(probe, status)
+            self._began_during_partition(probe) or self._may_lack_own_network(probe, status, now)
             for probe in failures
         )
 
@@ -112,12 +115,14 @@ class HostOutages:
         is_offline = prober is not None and not prober.present
         return is_offline or began_s <= self._back_s.get(probe.host, -inf)
 
-    def _may_lack_own_network(self, probe: TimedResult, status: CheckStatus) -> bool:
+    def _may_lack_own_network(self, probe: TimedResult, status: CheckStatus, now: Now) -> bool:
         """Returns True if this host's probe has reached nothing since the host lost all its peers.
 
         A host without a link loses its address and its name server, so it can't reach its own services either.
         """
         if probe.host != self._me or self._alone_since_s is None or status.target is None:
+            return False
+        if now.s >= self._alone_since_s + ALONE_HOLD_S:
             return False
         has_reached_nothing = probe.result.step in (NAME, CONNECT) and not probe.result.answer
         # A later failure has another cause, which the last surviving host must report.

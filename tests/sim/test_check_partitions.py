@@ -145,6 +145,18 @@ def test_last_survivor_alerts_about_its_own_service(alone_s, status):
     assert row.state == "down" and not row.hosts[0].absent
 
 
+def test_last_survivor_holds_a_timeout_that_began_with_the_loss_of_its_peers_for_ten_minutes():
+    world = started(CheckSpec(name="wiki", url="http://10.0.0.1/", every="10s"))
+    world.kill("n2")
+    world.kill("n3")
+    world.statuses["10.0.0.1"] = None
+    world.run(570)
+    assert world.rows()["wiki"].hosts[0].absent
+    world.run(60)
+    row = world.rows()["wiki"]
+    assert row.state == "down" and not row.hosts[0].absent
+
+
 def test_only_server_alerts_about_a_timeout_just_after_the_laptop_has_left():
     world = World(
         {"n1": "10.0.0.1", "laptop": "10.0.0.2"},
