@@ -134,6 +134,7 @@ def run(settings: Settings, home: Home) -> int:
     if settings.machine is not None:
         settings = _replace_machine(settings.machine, settings, home)
     heap.drop_annotations()
+    heap.clear_import_caches()
     gc.collect()  # frozen garbage would never be freed
     gc.freeze()
     gc.set_threshold(*GC_THRESHOLDS)  # `qd agent` starts with the higher threshold of a short command

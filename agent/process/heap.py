@@ -6,7 +6,9 @@ import contextlib
 import ctypes
 import gc
 import os
+import re
 import time
+import typing
 from pathlib import Path
 from types import FunctionType
 
@@ -14,7 +16,7 @@ GROWTH_BYTES = 1 << 20
 """Memory growth that triggers a full garbage collection, which takes tens of milliseconds."""
 COLLECT_EVERY_S = 3600.0
 """Maximum time between full garbage collections. Even a little garbage pins many pages, as it is scattered."""
-ANNOTATED_PACKAGES = ("agent.", "discovery.", "asyncssh.")
+ANNOTATED_PACKAGES = ("agent.", "discovery.", "asyncssh.", "click.", "cryptography.", "h11.")
 """Large packages whose functions' type annotations are never read in an agent."""
 _M_ARENA_MAX = -8
 _MADV_NOHUGEPAGE = 15
@@ -34,6 +36,14 @@ def drop_annotations() -> None:
     for each in gc.get_objects():
         if type(each) is FunctionType and str(each.__module__).startswith(ANNOTATED_PACKAGES):
             del each.__annotations__
+
+
+def clear_import_caches() -> None:
+    """Frees the patterns and generic types that only Python's caches still hold. Call it after `drop_annotations`."""
+    re.purge()
+    # `typing` has no public function for its caches. A Python without this list only keeps a little more memory.
+    for clear_cache in getattr(typing, "_cleanups", ()):
+        clear_cache()
 
 
 def avoid_huge_pages() -> None:

@@ -55,6 +55,22 @@ def test_annotations_are_dropped_except_for_classes_and_other_packages() -> None
     subprocess.run([sys.executable, "-c", ANNOTATIONS_PROGRAM], check=True, timeout=60)
 
 
+CACHES_PROGRAM = """
+import gc, re, typing, weakref
+from agent.process import heap
+cached = [weakref.ref(re.compile("used once")), weakref.ref(typing.Sequence[complex])]
+gc.collect()
+assert all(each() for each in cached)
+heap.clear_import_caches()
+gc.collect()
+assert not any(each() for each in cached)
+"""
+
+
+def test_unused_patterns_and_generic_types_are_freed() -> None:
+    subprocess.run([sys.executable, "-c", CACHES_PROGRAM], check=True, timeout=60)
+
+
 HUGE_PAGES_PROGRAM = """
 import os
 from agent.process import heap
