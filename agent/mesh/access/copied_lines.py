@@ -87,6 +87,8 @@ def disable_copied(text: str, lines: CopiedLines) -> str:
     copied = {line.number for line in lines.copied}
     undecided = {line.number for line in lines.undecided}
     rows = text.split("\n")
+    if undecided and rows[-1]:
+        rows.append("")  # adds the missing final newline, so that a blank line can follow
     result = []
     for number, row in enumerate(rows, 1):
         if number in lines.headers:

@@ -6,7 +6,7 @@ import asyncio
 from unittest.mock import Mock
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from agent.chain.admin.admin_state import AdminState, Revocation, genesis_roster
@@ -92,6 +92,7 @@ def test_undecided_line_is_kept_by_deleting_its_comment_and_an_appended_line_is_
 
 
 @given(st.lists(st.sampled_from(sorted(ROWS)), max_size=12), st.booleans())
+@example(["HEADER", "a"], False)
 def test_rewrite_disables_exactly_the_copied_lines_once_and_loses_no_text(words, ends_with_newline):
     text = text_of(" ".join(words))
     if not ends_with_newline:
