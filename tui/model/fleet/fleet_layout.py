@@ -75,7 +75,8 @@ def _panel_count(layout: FleetLayout) -> int:
 def _divide(width: int, height: int, hosts: int, problem_lines: int) -> FleetLayout:
     # Problems may always take a quarter of the height, and up to half if the hosts leave that much.
     beside_hosts = height - hosts - HEADER_LINES - SUMMARY_LINES - 2 * BORDER_LINES
-    max_problem_lines = max(height // 4, min(height // 2 - BORDER_LINES, beside_hosts))
+    half_lines = height // 2 - BORDER_LINES
+    max_problem_lines = max(height // 4, min(half_lines, beside_hosts))
     if height < TABLE_ONLY_HEIGHT:
         return FleetLayout(0, height, 0, has_borders=False)
     if height < BORDERED_MIN_HEIGHT or width < BORDERED_MIN_WIDTH:
@@ -92,6 +93,9 @@ def _divide(width: int, height: int, hosts: int, problem_lines: int) -> FleetLay
     if hosts > height:
         # No layout shows all these hosts, so further problems take the table's lines, and the lower panels stay.
         spare += extra_lines
+    else:
+        # Lines that the problems gave up are for the hosts, not for the lower panels.
+        spare -= max(0, min(problem_lines, half_lines) - max_problem_lines)
 
     charts = 0
     if spare < LOWER_MIN_HEIGHT:
