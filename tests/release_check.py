@@ -6,6 +6,7 @@ python -m tests.release_check [list | PART or PREFIX …]
 
 from __future__ import annotations
 
+import os
 import shlex
 import subprocess
 import sys
@@ -118,7 +119,8 @@ def run_part(name: str, command: list[str]) -> bool:
     print(f"--- {name}: {shlex.join(command)}", flush=True)
     commit = clean_commit()
     began_s = time.monotonic()
-    has_passed = subprocess.run(command, cwd=ROOT).returncode == 0
+    environment = os.environ | {"CI": "1"}  # a missing program fails its tests instead of skipping them
+    has_passed = subprocess.run(command, cwd=ROOT, env=environment).returncode == 0
     minutes = (time.monotonic() - began_s) / 60
     print(f"--- {name}: {'passed' if has_passed else 'FAILED'} in {minutes:.1f} min", flush=True)
 
