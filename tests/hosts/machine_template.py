@@ -34,6 +34,11 @@ INSTALL = "apt-get -qy install --no-install-recommends"
 FINISH = f"""\
 grub-mkimage -O i386-pc -p / -c /srv/grub.cfg -o /{BOOT_LOADER} biosdisk ext2 search_fs_file linux boot
 systemctl disable smartmontools.service
+# The system is deployed as a container, where these units would fail and raise alerts.
+for unit in systemd-remount-fs zfs-load-module; do
+  printf '[Unit]\\nConditionVirtualization=!container\\n' |
+    install -D -m 644 /dev/stdin /etc/systemd/system/$unit.service.d/tests.conf
+done
 apt-get clean; rm /usr/sbin/policy-rc.d
 """
 BUILD_ZFS = f"""\

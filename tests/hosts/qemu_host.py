@@ -21,6 +21,8 @@ from tests.waiting import wait_until
 BOOT_S = 600.0
 MEMORY_MB, DRIVE_MB, ROOT_GB = 768, 512, 4
 SETTINGS = "etc/systemd/system.conf.d/tests.conf"
+AGENT_SETTINGS = f"QD_CPU_BUDGET=100 QD_BACK_WITHIN={BOOT_S:.0f}s"
+"""The emulated processor is often fully used, and a reboot can take longer than the default of three minutes."""
 WANTS = "etc/systemd/system/multi-user.target.wants"
 START_AGENT = f"ln -s ../quarterdeck.service /{WANTS}; systemctl start quarterdeck"
 CPU = "max,-erms,-la57"
@@ -41,7 +43,7 @@ def make_machine(host: NspawnHost, folder: Path) -> QemuHost:
         (host.root / WANTS / f"{name}.service").unlink(missing_ok=True)
     for timer in host.root.glob("etc/systemd/system/timers.target.wants/*"):
         timer.unlink()
-    host.write(SETTINGS, "[Manager]\nDefaultEnvironment=QD_CPU_BUDGET=100\nDefaultTimeoutStartSec=5min\n")
+    host.write(SETTINGS, f"[Manager]\nDefaultEnvironment={AGENT_SETTINGS}\nDefaultTimeoutStartSec=5min\n")
     rules = (
         f'KERNEL=="sd?", ENV{{ID_SERIAL}}=="*DRILL-{each.upper()}", SYMLINK+="drive-{each}"\n'
         for each in DRIVES
