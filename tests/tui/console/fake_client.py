@@ -79,9 +79,6 @@ class FakeClient:
     retry_meshes = Client.retry_meshes
     fetch_progressively = Client.fetch_progressively
 
-    async def closest_to(self, mesh: str) -> FakeClient:
-        raise Unreachable(f"mesh {mesh}: the fake agent serves no spec")
-
     def put(self, frame: dict[str, Any]) -> None:
         self.frames.put_nowait(frame)
 
