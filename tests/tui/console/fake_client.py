@@ -74,6 +74,7 @@ class FakeClient:
         return self
 
     closest_to = in_mesh
+    id = Client.id
     mesh_names = Client.mesh_names
     mesh_clients = Client.mesh_clients
     retry_meshes = Client.retry_meshes
@@ -193,6 +194,9 @@ class FakeClient:
         if method.name == "others_events" and self.others:
             events, self.others = self.others, []
             return {"events": events, "next": 1, "silent": [], "answered_by": self.name}
+        raise Refused("unknown_method", method.name)
+
+    async def call(self, method: Method, params: object = None, timeout_s: float = 0.0) -> dict[str, Any]:
         raise Refused("unknown_method", method.name)
 
     async def resolve(self, text: str) -> dict[str, Any]:

@@ -40,7 +40,6 @@ def serve_spec(here: Console, text: str = OLD) -> list[dict[str, Any]]:
                 "nodes": {"reached": ["a"], "missed": []}}  # fmt: skip
 
     here.client.call = call  # type: ignore[attr-defined]
-    here.client.id = here.client.hello["id"]  # type: ignore[attr-defined]
     return taken
 
 
