@@ -11,7 +11,7 @@ ESCAPES = {"/": "%2F", "@": "%40", "#": "%23", "?": "%3F", "[": "%5B", "]": "%5D
 PING_SCHEMES = ("http", "https")
 INCIDENT_SERVICES = (
     *("pagerduty", "opsgenie", "jira", "splunk", "victorops", "pagertree", "goalert", "firehydrant", "ilert"),
-    *("squadcast", "opsimate", "incidentio", "signl4", "spike"),
+    *("squadcast", "opsimate", "incidentio", "signl4", "spike", "teampager"),
 )
 """Scheme prefixes of the services that open an incident for each notification."""
 _COLON_IN_TOKEN = ("tgram",)

@@ -18,7 +18,7 @@ CLOSED_BY_ALIAS = ("opsgenie", "jira")
 """Services whose incidents Apprise can close only in the process that opened them."""
 PRIORITIES = {"critical": "1", "warning": "3"}
 """The priority at Opsgenie and Jira, by severity."""
-LABEL_PREFIXES = {"pagertree": "-", "splunk": "", "victorops": "", "signl4": ""}
+LABEL_PREFIXES = {"pagertree": "-", "splunk": "", "victorops": "", "signl4": "", "teampager": ""}
 """The prefix of a URL parameter that becomes a custom field, unless that is `+`; empty if a service has no such fields."""
 
 
