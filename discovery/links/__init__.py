@@ -9,7 +9,7 @@ from discovery.links.limits import Limits, Login
 from discovery.links.link import Handler, Link
 from discovery.links.listener import Authorise, Listener, OnRefused
 from discovery.links.socket_pair import link_over_socket
-from discovery.links.ssh_channel import agent_keys, key_line
+from discovery.links.ssh_channel import agent_keys, key_line, signing_pair
 from discovery.links.stock_ssh import (
     OPERATOR_USERNAME,
     SessionHandler,
@@ -44,5 +44,6 @@ __all__ = [
     "link_over_socket",
     "paused_timeout",
     "splice",
+    "signing_pair",
     "wait_for_touch",
 ]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import copy
 import logging
 import os
 import re
@@ -29,6 +28,7 @@ from discovery.links.ssh_channel import (
     Key,
     key_line,
     reason_of,
+    signing_pair,
     to_asyncssh_key,
 )
 from discovery.links.tcp_options import set_tcp_options
@@ -123,7 +123,7 @@ def _with_time_for_touch(
     key: Key, timeout: asyncio.Timeout, client: _HostKeyClient, on_touch_needed: OnTouchNeeded
 ) -> asyncssh.SSHKeyPair:
     """Wraps `key` so that `timeout` is paused during signing, when a hardware key may wait for a touch."""
-    pair: Any = copy.copy(asyncssh.load_keypairs([key])[0])
+    pair: Any = signing_pair(key)
     sign_async = getattr(pair, "sign_async", None)
 
     async def sign(data: bytes) -> bytes:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import contextlib
+import copy
 import logging
 import math
 import os
@@ -50,6 +51,8 @@ Without a post-quantum one, `ssh` of OpenSSH 10.1 and newer prints three lines o
 
 CHANNEL: dict[str, Any] = {"encoding": None, "window": 2**20, "max_pktsize": 2**16}
 
+RSA_ALGORITHM = b"rsa-sha2-512"
+
 Key = asyncssh.SSHKey | asyncssh.SSHKeyPair
 _AnyChannel = asyncssh.SSHClientChannel[bytes] | asyncssh.SSHServerChannel[bytes]
 
@@ -59,6 +62,18 @@ logging.getLogger("asyncssh").propagate = False
 
 def to_asyncssh_key(identity: Identity) -> asyncssh.SSHKey:
     return asyncssh.import_private_key(identity.to_openssh())
+
+
+def signing_pair(key: Key) -> asyncssh.SSHKeyPair:
+    """Returns a new key pair for `key`. An RSA key or certificate signs only with RSA_ALGORITHM.
+
+    asyncssh's default for RSA is SHA-1. A login negotiates another algorithm, but sets it only on a copy of the pair.
+    """
+    pair = copy.copy(asyncssh.load_keypairs([key])[0])
+    if RSA_ALGORITHM in pair.sig_algorithms:
+        pair.sig_algorithms = [RSA_ALGORITHM]
+        pair.set_sig_algorithm(RSA_ALGORITHM)
+    return pair
 
 
 def key_line(blob: bytes) -> str:

@@ -14,7 +14,7 @@ from agent.process.event_log import wall_ms
 from discovery.rpc import Method, Request, Response
 from discovery.wording import install_advice
 
-import discovery.links  # noqa: F401  # isort: skip  (imports asyncssh as it must be, without its warnings)
+import discovery.links  # noqa: F401  # isort: skip  (imports asyncssh through asyncssh_import)
 
 import asyncio
 import contextlib
@@ -35,12 +35,18 @@ from agent.process.home import Home
 from agent.process.system.textfiles import decode_text
 from discovery import sshkey, sshsig
 from discovery.errors import LocalError, QuarterdeckError, Refused
-from discovery.links import TOUCH_NOTICE_AFTER_S, agent_keys, key_line, paused_timeout, wait_for_touch
+from discovery.links import (
+    TOUCH_NOTICE_AFTER_S,
+    agent_keys,
+    key_line,
+    paused_timeout,
+    signing_pair,
+    wait_for_touch,
+)
 from tui.keys.key_files import load_key_pair, read_public
 
 logger = logging.getLogger(__name__)
 
-RSA_ALGORITHM = b"rsa-sha2-512"
 DEFAULT_KEY = Path("~/.ssh/id_ed25519")
 FIDO2_MISSING = (
     f"is on a hardware token, which needs another library; {install_advice('fido2')}, "
@@ -133,7 +139,7 @@ class KeySigner:
     """
 
     def __init__(self, pair: Any, label: str, others: Sequence[KeySigner] = ()) -> None:
-        self._pair = pair
+        self._pair: Any = signing_pair(pair)
         self.label = label
         self.others = tuple(others)
         self.fingerprint = sshkey.fingerprint(pair.public_data)
@@ -151,8 +157,6 @@ class KeySigner:
         Raises Refused `signing` if the ssh-agent or the hardware token fails to sign.
         """
         pair = self._pair
-        if pair.algorithm == b"ssh-rsa" or pair.algorithm.startswith(b"rsa-"):
-            pair.set_sig_algorithm(RSA_ALGORITHM)
         _require_token_support(pair, self.label)
         try:
             signing = self._signature(sshsig.signed_data(message, namespace))

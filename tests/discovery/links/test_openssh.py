@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import itertools
 import os
 import subprocess
 import time
@@ -27,9 +28,11 @@ from tests.discovery.links.loopback_links import (
     dial_as_client,
     listening,
 )
+from tests.discovery.links.test_operator_login import admit, as_operator
 from tests.needs import need, needs
 from tests.raw_rpc import raw
 from tests.waiting import async_wait_until
+from tui.keys.key_files import load_key_pair
 from tui.keys.signers import KeySigner
 
 # --- OpenSSH's own client
@@ -180,13 +183,53 @@ def test_key_that_the_ssh_agent_lost_is_refused(agent: Path) -> None:
     asyncio.run(run())
 
 
-@pytest.mark.parametrize("kind", ["ssh-ed25519", "ecdsa-sha2-nistp256", "ssh-rsa"])
-def test_key_of_a_file_signs_what_verifies(kind: str) -> None:
-    key = asyncssh.generate_private_key(kind)
-    (pair,) = asyncssh.load_keypairs([key])
-    armored = asyncio.run(KeySigner(pair, "key").sign(b"message", "quarterdeck-op"))
-    signer = sshsig.verify(b"message", armored, "quarterdeck-op")
-    assert signer.line == key.export_public_key().decode().strip()
+@pytest.fixture(
+    params=itertools.product(("ed25519", "ecdsa", "rsa"), ("key", "cert"), ("file", "agent")), ids="-".join
+)
+def operator_pair(request: pytest.FixtureRequest, agent: Path, key_file: Path, tmp_path: Path) -> Any:
+    """A key pair from ssh-keygen, of each type, with and without a certificate, from a file and from the ssh-agent."""
+    key_type, form, source = request.param
+    path = tmp_path / "operator"
+    subprocess.run(["ssh-keygen", "-q", "-t", key_type, "-N", "", "-f", path], check=True)
+    if form == "cert":
+        subprocess.run(
+            ["ssh-keygen", "-q", "-s", key_file, "-I", "ops", "-n", "ops", f"{path}.pub"], check=True
+        )
+    pair = load_key_pair(path)
+    assert pair.has_cert == (form == "cert")
+    if source == "file":
+        return pair
+    subprocess.run(["ssh-add", "-q", path], check=True)
+    return next(each for each in asyncio.run(agent_keys()) if each.public_data == pair.public_data)
+
+
+@pytest.mark.real_time
+def test_operator_key_signs_an_operation(operator_pair: Any) -> None:
+    signer = KeySigner(operator_pair, "key")
+    armored = asyncio.run(signer.sign(b"message", "quarterdeck-op"))
+    assert sshsig.verify(b"message", armored, "quarterdeck-op").line == signer.line
+
+
+@pytest.mark.real_time
+def test_operator_key_logs_in_without_sha1(operator_pair: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    algorithms = []
+    verify = asyncssh.SSHKey.verify
+
+    def record_and_verify(key: asyncssh.SSHKey, data: bytes, signature: bytes) -> bool:
+        algorithms.append(sshkey.Reader(signature).text())
+        return verify(key, data, signature)
+
+    async def log_in() -> str:
+        async with listening(authorise=admit) as (listener, addr):
+            link = await as_operator(addr, operator_pair)
+            assert await link.call(raw("echo"), 1) == 1
+            (accepted,) = listener.links
+            await link.close()
+            return accepted.login.key_line
+
+    monkeypatch.setattr(asyncssh.SSHKey, "verify", record_and_verify)
+    assert sshkey.blob_of(asyncio.run(log_in())) == operator_pair.public_data
+    assert algorithms and "ssh-rsa" not in algorithms
 
 
 def test_agent_keys_without_an_agent_are_none(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
