@@ -43,7 +43,7 @@ __all__ = [
     "key_line",
     "link_over_socket",
     "paused_timeout",
-    "splice",
     "signing_pair",
+    "splice",
     "wait_for_touch",
 ]

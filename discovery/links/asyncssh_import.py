@@ -1,4 +1,4 @@
-"""Imports asyncssh, skipping its search for C libraries, its X.509 support and a deprecation warning.
+"""Imports asyncssh, skipping its search for C libraries and its X.509 support.
 
 Import this module before asyncssh.
 """
@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import ctypes.util
 import sys
-import warnings
 
 _NOT_SEARCHED = ("nettle", "oqs", "c")
 """Libraries that the import searches for, by running `ldconfig`, the C compiler and the linker. asyncssh has no setting
@@ -30,9 +29,6 @@ def _find_needed_library(name: str) -> str | None:
 sys.modules.setdefault("asyncssh.crypto.x509", None)  # type: ignore[arg-type]
 ctypes.util.find_library = _find_needed_library
 try:
-    with warnings.catch_warnings():
-        # cryptography warns when asyncssh mentions its DSA classes. Quarterdeck accepts no DSA keys.
-        warnings.filterwarnings("ignore", message="DSA is deprecated")
-        import asyncssh  # noqa: F401
+    import asyncssh  # noqa: F401
 finally:
     ctypes.util.find_library = _find_any_library

@@ -126,7 +126,10 @@ class Listener:
             agent_forwarding=True,
             x11_forwarding=False,
             line_editor=False,
+            # asyncssh's own limits are off, because `Limits` and SESSIONS_MAX apply instead.
             login_timeout=0,
+            max_auth_tries=None,
+            max_sessions=None,
             **{**ALGORITHMS, "kex_algs": SERVED_KEX},
         )
         self._accepting: asyncio.Task[None] | None = None
@@ -344,7 +347,9 @@ class _LoginConnection(asyncssh.SSHServerConnection):
     async def reload_config(self) -> None:
         """Overrides asyncssh's hook to do nothing, because this server has no per-user configuration."""
 
-    async def validate_public_key(self, username: str, key_data: bytes, msg: bytes, signature: bytes) -> bool:
+    async def validate_public_key(
+        self, username: str, alg: bytes, key_data: bytes, msg: bytes, signature: bytes
+    ) -> bool:
         """Overrides asyncssh's check of a client's public key. Returns True if the login may proceed.
 
         With an empty `msg`, the client only asks whether it should sign with the key. Otherwise, the key must be
@@ -385,7 +390,7 @@ class _LoginConnection(asyncssh.SSHServerConnection):
         self._was_denied = False
         return True
 
-    async def create_agent_listener(self) -> bool:
+    async def create_agent_listener(self, chantype: bytes) -> bool:
         """Accepts agent forwarding only for sessions with a stock ssh client."""
         if (
             self.login is None
@@ -395,7 +400,7 @@ class _LoginConnection(asyncssh.SSHServerConnection):
             self.listener.counters["refused_request"] += 1
             return False
         with sockets_in_memory():
-            return bool(await super().create_agent_listener())
+            return bool(await super().create_agent_listener(chantype))
 
     def _extend_for_touch(self, login: Login | Refused, key: bytes) -> None:
         """Extends the login timeout so that the user has time to touch a hardware key.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import discovery.links  # noqa: F401  # isort: skip  (imports asyncssh as it must be, without its warnings)
+import discovery.links  # noqa: F401  # isort: skip  (imports asyncssh through asyncssh_import)
 
 import shlex
 import stat

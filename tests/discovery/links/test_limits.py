@@ -184,6 +184,22 @@ def test_client_that_offers_key_after_key_is_sent_away() -> None:
     asyncio.run(run())
 
 
+def test_last_of_the_allowed_keys_logs_in() -> None:
+    """An ssh-agent often holds more keys than the six attempts that asyncssh allows by default."""
+
+    async def run() -> None:
+        async with listening() as (listener, addr):
+            others = (
+                listener.limits.max_offers - 2
+            )  # the accepted key counts twice: the query and the signature
+            keys = [to_asyncssh_key(Identity.from_seed(bytes([i]) * 32)) for i in range(others)]
+            link = await dial_as_client(addr, identity=[*keys, to_asyncssh_key(CLIENT)])
+            assert await link.call(raw("echo"), 1) == 1
+            await link.close()
+
+    asyncio.run(run())
+
+
 # --- members that break the rules of a link
 
 
