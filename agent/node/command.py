@@ -125,9 +125,10 @@ def run(settings: Settings, home: Home) -> int:
     gc.disable()
     import asyncio
 
-    from agent.process import build_id, heap
+    from agent.process import build_id, heap, unused_modules
 
     heap.use_one_heap()
+    unused_modules.replace_with_placeholders()
     build_id.running_build()
     from agent.node.node import Node
 
