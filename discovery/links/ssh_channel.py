@@ -132,7 +132,7 @@ class Channel:
             self._timeout.before_write()
         self._cork(True)
         try:
-            self._chan.write(data)
+            self._chan.write(bytes(data))
         except OSError as error:
             logger.debug("writing to a link failed: %s", type(error).__name__)
         finally:
