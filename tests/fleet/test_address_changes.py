@@ -12,6 +12,7 @@ import pytest
 from discovery.member import addr_text
 from tests.fleet.harness import Agent
 from tests.fleet.namespaces import Host, lan
+from tests.fleet.test_meshes_across_hosts import first_host, mesh_is_live
 from tests.needs import need
 from tests.waiting import wait_until
 
@@ -31,6 +32,12 @@ def bind_everywhere(agent: Agent, *more: str) -> Agent:
     agent.argv[agent.argv.index("--bind") + 1] = "::"
     agent.argv += more
     return agent
+
+
+def use_hosts_file(host: Host, agent: Agent, file: Path) -> None:
+    """Makes the agent read `file` as its /etc/hosts."""
+    wrapper = ["unshare", "-m", "sh", "-c", 'mount --bind "$0" /etc/hosts && exec "$@"', str(file)]
+    agent.argv[len(host.inside) : len(host.inside)] = wrapper
 
 
 def test_hosts_with_ipv6_alone_meet_and_follow_each_others_addresses(tmp_path: Path) -> None:
@@ -149,8 +156,7 @@ def test_agent_bound_to_a_name_that_comes_later_runs_its_daemons_and_binds_it_th
         one = net.host()
         a = one.agent("a")
         a.argv[a.argv.index("--bind") + 1] = "late.invalid"
-        own_hosts = ["unshare", "-m", "sh", "-c", 'mount --bind "$0" /etc/hosts && exec "$@"', str(hosts)]
-        a.argv[len(one.inside) : len(one.inside)] = own_hosts
+        use_hosts_file(one, a, hosts)
         assert "late.invalid" in a.start().wait("address.awaited")["reason"]
         assert one.qd("apply", str(spec), "--yes", "--via", "a").returncode == 0
         a.wait("daemon.started", daemon="web")
@@ -158,6 +164,26 @@ def test_agent_bound_to_a_name_that_comes_later_runs_its_daemons_and_binds_it_th
         a.wait("node.ready", addr=f"127.0.0.9:{one.port}")
         a.wait("daemons.adopted", reason="web")
         assert not a.of("node.defect")
+
+
+def test_gateway_follows_a_backbone_name_to_its_new_address(tmp_path: Path) -> None:
+    hosts = tmp_path / "hosts"
+    with lan(tmp_path) as net:
+        old = first_host(net)
+        new, shop = net.host(), net.host()
+        hosts.write_text(f"{old.address} lab.invalid\n")
+        before = old.agent("before", kind="gateway").start()
+        follower = shop.agent("shop", "--backbone", f"lab.invalid:{old.port}", kind="gateway", mesh="beta")
+        use_hosts_file(shop, follower, hosts)
+        follower.start().wait("node.ready")
+        wait_until(lambda: mesh_is_live(shop, follower, "alpha", 1), "the sites have met")
+
+        # The new gateway knows no other node, so only the name can bring the sites together again.
+        before.stop()
+        after = new.agent("after", kind="gateway").start()
+        after.wait("node.ready")
+        hosts.write_text(f"{new.address} lab.invalid\n")
+        wait_until(lambda: mesh_is_live(new, after, "beta", 1), "the sites meet at the new address")
 
 
 def test_console_finds_hosts_by_mdns_and_announces_nothing(tmp_path: Path) -> None:
