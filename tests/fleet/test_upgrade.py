@@ -71,6 +71,7 @@ def replace_code(code: Path, agent: Agent) -> None:
     for package in ("agent", "discovery", "tui"):
         (code / package).rename(old / package)
         (new / package).rename(code / package)
+    (code / "asyncssh").rename(old / "asyncssh")  # today's version is further down the import path
     agent.signal(signal.SIGCONT)
     shutil.rmtree(old)
 

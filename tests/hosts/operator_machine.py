@@ -18,7 +18,14 @@ from typing import Any
 from uv import find_uv_bin
 
 from tests.fleet.terminal import Terminal
-from tests.hosts.downloads import ROOT, agent_python, dependency_wheels, made_once, run
+from tests.hosts.downloads import (
+    ROOT,
+    agent_python,
+    dependency_wheels,
+    made_once,
+    released_library_wheels,
+    run,
+)
 from tests.hosts.nspawn_hosts import USER, HostNetwork
 from tests.stored.releases import code_of
 from tests.tui.deploy.python_mirror import build_list, use_list
@@ -167,10 +174,14 @@ class Operator:
 
     def install_release(self, version: str) -> str:
         """Puts the wheels of an earlier release into the folder `~/VERSION`. Returns the command that runs its `qd`."""
-        wheels = shutil.copytree(dependency_wheels(), self.home / version)
+        wheels = shutil.copytree(
+            dependency_wheels(), self.home / version, ignore=shutil.ignore_patterns("asyncssh-*")
+        )
+        shutil.copytree(released_library_wheels(), wheels, dirs_exist_ok=True)
         with tempfile.TemporaryDirectory() as source:
             build_wheel(code_of(version, Path(source), "."), wheels)
-        self.output(f"python -m pip install -q --no-deps --target qd-{version} {version}/quarterdeck-*.whl")
+        own_wheels = f"{version}/quarterdeck-*.whl {version}/asyncssh-*.whl"
+        self.output(f"python -m pip install -q --no-deps --target qd-{version} {own_wheels}")
         return f"PYTHONPATH=qd-{version} python -m tui.cli"
 
     def python_of(self, node: str) -> Any:
