@@ -39,6 +39,20 @@ def boot_without(*letters: str) -> Action:
     return boot
 
 
+AWAIT_SILENCE = """\
+import select, socket, sys
+datagrams = socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_UDP)
+datagrams.connect((sys.argv[1], 0))
+while select.select([datagrams], [], [], 20)[0]:
+    datagrams.recv(1)
+"""
+
+
+def await_silence(lab: Lab) -> None:
+    """Waits until web-1 receives no more gossip from web-3. An agent can respond for minutes while its host swaps."""
+    lab.hosts[0].output(f"timeout 900 python3 -c '{AWAIT_SILENCE}' {lab.host.addr}")
+
+
 def mounted(kind: str, device: str, options: str = "nofail") -> Action:
     """Mounts a file system at /mnt as fstab says, and waits until the agent has seen it."""
     line = f"echo '{device} /mnt {kind} {options} 0 0' >>/etc/fstab; systemctl daemon-reload; mount /mnt"
@@ -127,7 +141,8 @@ HOST = [
           cure=RESET, rings=HOST_DOWN),
     Drill("memory-hangs", usually_on=NEW,
           prepare="mkswap /dev/drive-c; swapon /dev/drive-c",
-          do=(f"systemd-run --on-active=3 --timer-property=AccuracySec=1 {HOG.format(100)}", machine(QemuHost.throttle)),
+          do=(f"systemd-run --on-active=3 --timer-property=AccuracySec=1 {HOG.format(100)}", machine(QemuHost.throttle),
+              await_silence),
           cure=RESET, rings=Rings("host down", "host down, web-3", "no answer", 120)),
     Drill("killed-for-memory", usually_on=OLD,
           do=f"{HOG.format(200)} || true",
