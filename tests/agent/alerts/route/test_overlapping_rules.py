@@ -18,6 +18,7 @@ from tests.agent.alerts.route.test_timetable import (
 )
 from tests.agent.alerts.test_check_matches import check, on
 from tests.agent.alerts.test_ends_and_holds import unit
+from tests.manual import block_with
 
 GIB = 1 << 30
 FULL = "disk full: /srv on n2"
@@ -140,3 +141,29 @@ def test_check_that_loses_its_route_pages_the_other_contacts_only_if_it_stays(sp
     if not spec:
         mesh.checks = []
     assert mesh.titles(60) == titles
+
+
+def test_manuals_rule_for_the_other_mounts_skips_only_the_named_mount():
+    recipe = block_with('name = "other disks"').replace("nas", "n2").replace("phone", "a")
+    mesh = routed(recipe, contacts="a")
+    # With `disk_full = 97`, the host reports these file systems as `ok`.
+    disk = {"state": "ok", "used": 0.95, "size_bytes": 100 * GIB, "free_bytes": 5 * GIB}
+    mesh.disks = [
+        disk | {"mount": "/media", **about(2)},
+        disk | {"mount": "/media/old", **about(2)},
+        disk | {"mount": "/srv", **about(3)},
+    ]
+    assert mesh.titles(70) == ["a: other disks: /media/old on n2"]
+
+
+@pytest.mark.parametrize(("to", "is_held"), [("a", False), ("", True)])
+def test_hours_hold_a_custom_rule_only_if_it_has_no_contacts_of_its_own(to, is_held):
+    routes = route("a", severity="critical"), route("a", alerts=["early"], **EVENING)
+    mesh = routed(rule("early", "disks used>75", to), *routes, contacts="a")
+    fill(mesh, 80)
+    at_once = mesh.titles(70)
+    skip_to(mesh, EVENING_MS)
+    in_the_evening = mesh.titles()
+
+    notified = ["a: early: /srv on n2"]
+    assert (at_once, in_the_evening) == (([], notified) if is_held else (notified, []))
