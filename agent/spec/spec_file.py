@@ -348,7 +348,7 @@ class HostSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """Units that patching never restarts: `["vault"]`."""
     back_within: str | int | float | None = None
     """How long a host may stay offline after a shutdown before it is declared dead: at least `"5s"`, or `"never"`. With
-    `"never"`, even a crash raises no alert."""
+    `"never"`, even a power cut raises no alert."""
     disk_full: Annotated[float, Meta(ge=1, le=100)] | None = None
     """Usage, in percent, at which a file system is `full`. Replaces the default threshold."""
     check_images: bool | None = None

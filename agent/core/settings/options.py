@@ -224,7 +224,7 @@ AGENT_OPTIONS: tuple[Option, ...] = (
         "back_within",
         parse.back_within,
         "How long this host may stay offline after a shutdown before it is declared dead (at least 5s). Use `never` for"
-        " a host that is switched off or suspended at night. With `never`, even a crash raises no alert.",
+        " a host that is switched off or suspended at night. With `never`, even a power cut raises no alert.",
         180_000,
         metavar="DURATION",
     ),
