@@ -100,9 +100,10 @@ def use_home_hosts(operator: Operator, *options: str) -> None:
 def test_rented_server_joins_hosts_at_home_without_a_word_of_firewalls(
     lab: HomeNetwork, operator: Operator
 ) -> None:
-    done = operator.shell("qd deploy root@nas root@pi root@vps --mesh lab --yes")
-    said = done.stdout + done.stderr
-    assert done.returncode == 0 and "firewall" not in said and "open port" not in said, said
+    for logins in ("root@nas root@pi", "root@vps"):
+        done = operator.shell(f"qd deploy {logins} --mesh lab --yes")
+        said = done.stdout + done.stderr
+        assert done.returncode == 0 and "firewall" not in said and "open port" not in said, said
     known = json.loads(operator.output("cat ~/.config/quarterdeck/hosts.json"))
     assert {host["name"] for host in known if host.get("listed", True)} == set(HOSTS)
     operator.apply(SPEC)
