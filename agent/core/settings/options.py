@@ -355,8 +355,8 @@ CLIENT_OPTIONS: tuple[Option, ...] = (
     Option(
         "operator_key",
         parse.path,
-        "Private SSH key that signs the command. Default: the key in the configuration folder, then your "
-        "ssh-agent, then ~/.ssh/id_ed25519.",
+        "Private SSH key that signs the command, or the public key of one in your ssh-agent. Default: the key in "
+        "the configuration folder, then your ssh-agent, then ~/.ssh/id_ed25519.",
         metavar="FILE",
     ),
     Option(

@@ -146,7 +146,7 @@ def test_check_that_loses_its_route_pages_the_other_contacts_only_if_it_stays(sp
 def test_manuals_rule_for_the_other_mounts_skips_only_the_named_mount():
     recipe = block_with('name = "other disks"').replace("nas", "n2").replace("phone", "a")
     mesh = routed(recipe, contacts="a")
-    # With `disk_full = 97`, the host reports these file systems as `ok`.
+    # With `disk_full = 98`, the host reports these file systems as `ok`.
     disk = {"state": "ok", "used": 0.95, "size_bytes": 100 * GIB, "free_bytes": 5 * GIB}
     mesh.disks = [
         disk | {"mount": "/media", **about(2)},
