@@ -40,12 +40,14 @@ def boot_without(*letters: str) -> Action:
 
 
 AWAIT_SILENCE = """\
-import select, socket, sys
+import select, socket, sys, time
 datagrams = socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_UDP)
-datagrams.connect((sys.argv[1], 0))
-while select.select([datagrams], [], [], 20)[0]:
-    datagrams.recv(1)
+heard_s = time.monotonic()
+while time.monotonic() < heard_s + 20:
+    if select.select([datagrams], [], [], 1)[0] and datagrams.recvfrom(1)[1][0] == sys.argv[1]:
+        heard_s = time.monotonic()
 """
+"""Exits after 20 s without a datagram from an address. A connected socket would fail at that host's first ICMP error."""
 
 
 def await_silence(lab: Lab) -> None:
