@@ -434,7 +434,7 @@ def open_window(length: str = "3h", spec: str = "") -> Action:
         at_s = time.time() + 20
         window = WINDOW.format(at=time.gmtime(at_s)).replace("kind=compute", "node=web-3")
         lab.operator.apply(f'{spec}{window}window = "{length}"\n')
-        time.sleep(at_s - time.time())
+        time.sleep(max(0.0, at_s - time.time()))
 
     return apply
 

@@ -122,7 +122,7 @@ SERVICES = [
     Drill("sshd-typo",
           do="echo 'Oops yes' >/etc/ssh/sshd_config.d/oops.conf; systemctl restart ssh || true",
           cure=(write("/etc/ssh/sshd_config.d/oops.conf", ""), qd("start web-3/ssh")),
-          rings=service_failed("ssh", "oops")),
+          rings=service_failed("ssh", "oops", CRASH_S)),  # on a slow host, sshd's restarts stay below the start limit
     Drill("unit-crash-loop", prepare=s.LOOPING_UNIT, do=s.LOSE_DATABASE, cure=s.RESTORE_DATABASE, lasts_s=90,
           rings=service_failed("app", "exit status 2, no database", CRASH_S + 4)),
     Drill("unit-loop-status-0", prepare=s.app_unit("Restart=always\nRestartSec=5"),
