@@ -24,6 +24,7 @@ FOR_S = {
 
 # The times to notice a trouble.
 DEATH_S = 7  # measured.md: a pulled cable, in the worst run
+LONE_DEATH_S = 30  # states.md: no other host can confirm the loss
 HANG_S = 15  # states.md: an agent that hangs on a living host
 LIST_S = 5  # the sender fetches a list this often
 CRASH_S = 35  # a container, or a unit that systemd restarts: the agent looks every 30 s
