@@ -125,6 +125,26 @@ def test_hosts_in_the_operators_own_folder_stay_until_their_node_keys_are_report
     assert_locked_out([copy], [web_1.own])
 
 
+@pytest.mark.parametrize("is_online_at_the_thief", [False, True])
+def test_host_of_a_restored_folder_rejoins_with_a_node_key_that_the_thief_lacks(
+    site: Site, is_online_at_the_thief: bool
+) -> None:
+    thief = site.desk
+    (web_1,) = site.deploy("web-1")
+    stolen_host = thief.start_node("desk", *PATIENT, peers=[web_1.own])
+    wait_for_members(web_1.own, stolen_host)
+    restored = site.copy(thief, "restored")
+    if not is_online_at_the_thief:
+        stolen_host.stop()
+
+    report = lock_out(restored, *REVOKE, "desk", "--via", address(web_1.own))
+
+    assert report["stolen"] == ["desk"]
+    assert report["hosts"] == ["web-1"]
+    restored_host = restored.start_node("desk", *PATIENT, peers=[web_1.own])
+    assert_locked_out([thief], [web_1.own, restored_host])
+
+
 def test_only_host_that_stores_the_key_stays_and_a_repeat_after_its_rekey_completes(site: Site) -> None:
     first_host = site.desk
     (agent,) = first_host.boot("web-1", flags=PATIENT)

@@ -16,7 +16,7 @@ from tests.sim.access.history import BEGINNINGS, WEIGHTS, play
 DEFAULT_SEEDS = (0, 1, 2, 3, 11, 15, 76)
 """Together, these histories fail for each access bug that 0.7.0 fixed. A change to the steps or their weights changes
 every history, so check that again afterwards."""
-REGRESSION_SEEDS = (5003, 5017, 5026, 6009, 1896360128)
+REGRESSION_SEEDS = (5003, 5017, 5026, 6009, 1896360128, 4076249165)
 """Histories that have failed in a soak test."""
 SOAK_HISTORIES = 100
 
