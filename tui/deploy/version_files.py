@@ -12,7 +12,7 @@ import tarfile
 from pathlib import Path
 from typing import IO
 
-from tui.deploy.agent_service import read_json
+from tui.deploy.agent_service import read_json, run_command
 from tui.deploy.host_facts import LIBRARIES, Libraries, damaged_file, fallback_ca_file, write_checksums
 from tui.deploy.host_order import InstallError
 from tui.deploy.installation import Installation
@@ -34,6 +34,8 @@ def add_version(install: Installation, payload: IO[bytes]) -> None:
     new = versions / f".{target.name}"
     try:
         unpack(install, payload, new)
+        # With SELinux, new files inherit their folder's label, and systemd would then run the agent in its own domain.
+        run_command(["restorecon", "-R", str(new)])
         os.sync()  # Flush before the rename, so that a power loss can't leave a partial version.
         if target.is_dir():
             target.rename(new.with_name(".damaged"))

@@ -119,7 +119,9 @@ class FakeHost:
         self.python = write(root / "usr/bin/python3")
 
         self.commands: list[str] = []
-        """The commands in their order, without the polling with `qd nodes` and queries about a Python."""
+        """The commands in their order, without `restorecon`, the polling with `qd nodes` and queries about a Python."""
+        self.labelled: list[Path] = []
+        """The files whose SELinux label `restorecon` has reset."""
         self.steps: list[str] = []
         self.python_flags: dict[str, list[str]] = {}
         self.process_calls: list[object] = []
@@ -304,7 +306,7 @@ class FakeHost:
                 assert argv[-2:] == ["--home", str(self.home)]
                 line = line.replace("tui.cli", "qd").partition(" --home")[0]
             self.python_flags[line] = argv[1:start]
-        if not {"nodes", "-c", "-V"} & set(argv):
+        if not {"nodes", "-c", "-V", "restorecon"} & set(argv):
             self.commands.append(line)
         if self.run_times_s.get(line, 0) > timeout:
             raise subprocess.TimeoutExpired(argv, timeout)
@@ -324,6 +326,9 @@ class FakeHost:
         if "doctor" in argv:
             ok = self.agent.version not in self.failing_self_test
             return json.dumps({"checks": [{"ok": ok, "reason": "no pty", "text": "a long text"}]})
+        if argv[:2] == ["restorecon", "-R"]:
+            self.labelled += Path(argv[2]).rglob("*")
+            return ""
         if "journalctl" in argv:
             return "OSError: earlier\nqd: bad start\nStopped.\n" if self.crashing else ""
         if "tui.deploy.key_check" in argv:

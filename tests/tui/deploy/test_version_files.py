@@ -34,6 +34,19 @@ def test_version_is_an_isolated_environment(
         assert 'setdefault("SSL_CERT_FILE", "/etc/ca.pem")' in customize.read_text()
 
 
+def test_programs_get_their_selinux_labels_before_the_version_can_be_used(tmp_path: Path) -> None:
+    host = FakeHost(tmp_path)
+    host.put(OLD)
+    assert host.code / "versions" / f".{OLD}" / "bin/qd" in host.labelled
+
+
+def test_host_without_restorecon_gets_the_version(tmp_path: Path) -> None:
+    host = FakeHost(tmp_path)
+    host.failures["restorecon"] = FileNotFoundError()
+    host.put(OLD)
+    assert host.versions == [OLD]
+
+
 def test_libraries_need_their_list_and_are_copied_without_hard_links(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
