@@ -73,6 +73,18 @@ class _StopCommands(msgspec.Struct):
     def is_ambiguous(self) -> bool:
         return len(self.opened) > self.started
 
+    def add_command(self) -> None:
+        """Counts a command that has just started, and forgets the ends that the earlier commands are too few to explain.
+
+        The new command can't have caused those ends. It may be the `lxc-stop` that `lxc@.service` runs after a crash.
+        """
+        # inotify merges simultaneous exits, so each end before an exit may belong to a command that counts as running.
+        waiting_commands = max(0, self.running - len(self.ended_before_exit))
+        while len(self.ended) > waiting_commands:
+            self.candidates.discard(self.ended.pop(0))
+        self.started += 1
+        self.running += 1
+
 
 class StopRequests:
     """Tracks the recent stop requests by the container's folder. All methods may block."""
@@ -164,8 +176,7 @@ class StopRequests:
         else:
             if not self._stops.running:
                 self._stops = _StopCommands()
-            self._stops.started += 1
-            self._stops.running += 1
+            self._stops.add_command()
 
     def _record_opened_config(self, folder: str) -> None:
         if self._start_candidates is not None:

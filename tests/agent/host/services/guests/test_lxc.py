@@ -106,6 +106,9 @@ def test_restart_excuses_no_later_crash_of_a_container_with_a_custom_cgroup(host
         ("run:stop read:abc exit poll wait end:b", ""),
         ("run:stop read:abc end:a begin:a exit end:ab", ""),  # --reboot
         ("run:stop run:stop read:ab end:ab exit exit read:abc end:c", "ab"),
+        # lxc@c.service runs `lxc-stop` after its container has ended.
+        ("run:stop run:stop read:ab end:ab exit exit read:c end:c run:stop read:c exit", "ab"),
+        ("run:stop run:stop read:ac end:a exit end:c run:stop read:c exit exit", "ac"),
         ("run:stop run:stop read:ab exit exit poll wait end:abc", "ab"),
         ("run:stop read:a end:a", "a"),
         ("run:stop read:a end:a exit end:b poll run:start read:abc begin:b poll wait", "a"),
