@@ -60,6 +60,9 @@ class _TargetPart(PartialFile):
     Its disk may hang, so `close` only marks the file as closing. `FileWrite.close` closes the descriptor later.
     """
 
+    # The file exists already. With O_CREAT, SELinux would log a denied attempt to create a file in /proc.
+    OPEN_FLAGS = os.O_RDWR | os.O_CLOEXEC
+
     call: Callable[[Callable[[], None]], Awaitable[None]]
 
     async def in_thread(self, work: Callable[[], None]) -> None:

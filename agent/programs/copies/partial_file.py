@@ -41,6 +41,8 @@ class PartialFile:
     All methods block. `close` may be called from another thread and waits for the chunk that is being written.
     """
 
+    OPEN_FLAGS = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC
+
     def __init__(
         self,
         path: Path,
@@ -101,7 +103,7 @@ class PartialFile:
         if self._closing:  # a path in /proc/self/fd may already belong to another file
             return
         try:
-            self._handle = os.open(self.path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+            self._handle = os.open(self.path, self.OPEN_FLAGS, 0o600)
             self._hasher = hashlib.sha256()
             self.verified = 0
             for index in range(chunk_count(self.size)):

@@ -61,7 +61,9 @@ class UserManager(SystemdServices):
                 return
             remembered = self._expectations.remembered(self._name) or self._run_history.failures(self._name)
             was_watched = bool(self.sources() or remembered)
-            reason = f"{self._name}: no response; see `systemctl status user@{self.bus.uid}`"
+            is_denied = isinstance(error, Refused) and error.code == "not_permitted"
+            problem = "access denied, for example by SELinux" if is_denied else "no response"
+            reason = f"{self._name}: {problem}; see `systemctl status user@{self.bus.uid}`"
             reading.fail(reason, is_absent=not was_watched)
 
     async def _is_stopped(self) -> bool:

@@ -7,6 +7,7 @@ import struct
 from unittest.mock import AsyncMock, Mock
 
 import pytest
+from dbus_fast import ErrorType, Message
 
 from agent.core.ops.op_args import Service as ServiceArgs
 from agent.host.services.expectations import Boot, Expectations, Observation, TrackedService
@@ -100,6 +101,14 @@ def test_unreadable_manager_is_a_gap_unless_it_was_stopped(ann, monkeypatch, gar
     before = ann.failing()
     ann.garbage = garbage
     assert (ann.failing(), ann.gaps()) == (([], []) if is_stopped else (before, ["systemd of ann"]))
+
+
+def test_manager_that_denies_access_is_a_gap_with_that_reason(ann, monkeypatch):
+    monkeypatch.setattr(user_manager.UserManager, "_is_stopped", AsyncMock(return_value=False))
+    ann.manager.answer = lambda call: Message.new_error(call, ErrorType.ACCESS_DENIED, "denied by policy")
+    assert ann.failing() == []
+    (reason,) = [each.reason for each in ann.host.unread() if each.source == "systemd of ann"]
+    assert "access denied, for example by SELinux" in reason
 
 
 def test_socket_of_another_user_is_refused(ann, socket_folder):
