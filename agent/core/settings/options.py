@@ -452,7 +452,7 @@ CLIENT_OPTIONS: tuple[Option, ...] = (
         "user_service",
         parse.boolean,
         "On new hosts, run the agent as the login user instead of as a system service. Such an agent needs no "
-        "sudo, but can't restart services, patch or reboot.",
+        "sudo, but can't restart services or patch. To reboot, it needs `reboot_command`.",
         False,
         flag=True,
         in_file=False,
