@@ -66,6 +66,8 @@ IMAGE_UPDATES = 7
 """A node reads and runs jobs that update or roll back the images of containers."""
 LOCK_OUTS = 7
 """A node enforces lock-outs, lists the keys that it accepts, and has disabled the keys that earlier versions copied."""
+PROVEN_LOGINS = 7
+"""A node proves that it has the mesh key when it logs in to a member, and requires that proof from such members."""
 
 
 def level_of(node: Record | Mapping[str, object]) -> int:

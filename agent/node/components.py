@@ -60,6 +60,7 @@ def make_api(resources: NodeResources, gossip: Gossip, network: Network, workloa
         federation=federation,
         authority=workload.chains.authority,
         invitations=workload.access.invitations,
+        member_login=network.member_login,
         ssh_join=network.ssh_join,
     )
     listener = Listener(

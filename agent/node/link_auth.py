@@ -16,6 +16,7 @@ from agent.mesh.access.authority import Authority
 from agent.mesh.admission.invitations import Invitations
 from agent.mesh.federation.federation import Federation
 from agent.mesh.network.connections import ConnectionPool
+from agent.mesh.network.member_login import MemberLogin, is_member_username
 from agent.mesh.network.ssh_join import SshJoin
 from agent.process.event_log import wall_ms
 from agent.process.home import read_identity
@@ -57,6 +58,7 @@ class LinkAuth:
         federation: Federation,
         authority: Authority,
         invitations: Invitations,
+        member_login: MemberLogin,
         ssh_join: SshJoin,
     ) -> None:
         self._context = context
@@ -65,6 +67,7 @@ class LinkAuth:
         self._federation = federation
         self._authority = authority
         self._invitations = invitations
+        self._member_proofs = member_login
         self._ssh_join = ssh_join
         self._report_times: deque[float] = deque()
         self._repeats: dict[tuple[str, str, str | None], int] = {}
@@ -112,11 +115,15 @@ class LinkAuth:
         # Only operators may use a key type other than Ed25519.
         if pub is None:
             return None
-        if username == "member":
+        if is_member_username(username):
             if pub == self._context.identity.pub:
                 # The check for cloned hosts uses this count to notice that the node has connected to itself.
                 self.own_calls += 1
-            return self._member_login("member", self._swim.members.get(node_id(pub)), pub, key_line)
+            member = self._swim.members.get(node_id(pub))
+            if member is not None and not self._member_proofs.accepts(username, member):
+                # Refused like an unknown node. A member that missed this node's upgrade then asks for the new record.
+                member = None
+            return self._member_login("member", member, pub, key_line)
         # A node in the gossip pool between meshes.
         if username == "backbone":
             return self._member_login(

@@ -13,6 +13,7 @@ from agent.mesh.federation.name_conflict import NameConflicts
 from agent.mesh.federation.publisher_routes import PublisherRoutes
 from agent.mesh.network.advertise import AdvertisedAddrs
 from agent.mesh.network.connections import ConnectionPool, usable_addrs
+from agent.mesh.network.member_login import MemberLogin
 from agent.mesh.network.nat_watch import NatWatch
 from agent.mesh.network.reachability import PathChecks
 from agent.mesh.network.router import Router
@@ -27,6 +28,7 @@ class Network(msgspec.Struct, frozen=True):
     """The components through which a node reaches other nodes. No link is opened before gossip starts."""
 
     connections: ConnectionPool
+    member_login: MemberLogin
     keys: KeyRotation
     advertised: AdvertisedAddrs
     seeds: Seeds
@@ -44,8 +46,12 @@ def make_network(resources: NodeResources, gossip: Gossip, stack: ComponentStack
     context = resources.context
     swim = gossip.swim
     pool = gossip.pool
-    connections = ConnectionPool(pool, context.identity, partial(usable_addrs, pool))
-    keys = KeyRotation(
+    # The logins need the mesh keys, and the rotation of those keys needs the connections.
+    member_login = MemberLogin(context.identity.pub, lambda: keys.secrets())
+    connections = ConnectionPool(
+        pool, context.identity, partial(usable_addrs, pool), member_login.username_for
+    )
+    keys: KeyRotation = KeyRotation(
         resources.key_file,
         resources.kept_keys,
         me=context.id,
@@ -83,6 +89,7 @@ def make_network(resources: NodeResources, gossip: Gossip, stack: ComponentStack
     gossip.names.add_lookups(meshes.name_of, federation.inventory.last_name)
     return Network(
         connections,
+        member_login,
         keys,
         advertised,
         seeds,

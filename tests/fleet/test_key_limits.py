@@ -8,6 +8,7 @@ import subprocess
 import urllib.error
 import urllib.request
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -23,6 +24,7 @@ from discovery.identity import Identity
 from discovery.links import Link, SocketStream, dial, splice
 from tests.agent.core.test_rights import METHODS, table_in
 from tests.fleet.harness import BIN, Fleet, closed_port
+from tests.fleet.machines import member_username
 from tests.raw_rpc import raw, raw_stream, raw_tunnel
 from tests.waiting import DEFAULT_WAIT_S, wait_until
 from tui.client.client import Client
@@ -62,6 +64,10 @@ def mesh(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Fleet]:
         yield fleet
 
 
+def node_key_file(fleet: Fleet) -> Path:
+    return Home.open(fleet.home).node_dir("alpha", "admin") / "identity_ed25519"
+
+
 def key_of(fleet: Fleet, holder: str) -> Identity:
     """Returns one of the mesh's keys. The node is the host `admin`."""
     home = Home.open(fleet.home)
@@ -69,7 +75,7 @@ def key_of(fleet: Fleet, holder: str) -> Identity:
         keys = parse_key_file(home.mesh_key_file("alpha").read_text(), "alpha")
         return derive_login_key(keys.ring.primary, "alpha")
     files = {
-        "node key": home.node_dir("alpha", "admin") / "identity_ed25519",
+        "node key": node_key_file(fleet),
         "client key": home.client_key_file,
         "identity key": home.mesh_identity_file("alpha"),
         "operator key": home.operator_key_file,
@@ -94,6 +100,21 @@ def test_unknown_key_cannot_log_in(mesh: Fleet, username: str) -> None:
     with pytest.raises(Refused) as refused:
         asyncio.run(log_in(mesh, "admin", Identity.generate(), username))
     assert refused.value.code == "login"
+
+
+def test_node_key_cannot_log_in_without_the_mesh_key(mesh: Fleet) -> None:
+    key = key_of(mesh, "node key")
+    for_this_host = member_username(node_key_file(mesh), mesh.agents["observe"])
+    for_another_host = member_username(node_key_file(mesh), mesh.agents["operate"])
+
+    async def run() -> None:
+        await (await log_in(mesh, "observe", key, for_this_host)).close()
+        for username in ("member", "member:", for_another_host):
+            with pytest.raises(Refused) as refused:
+                await log_in(mesh, "observe", key, username)
+            assert refused.value.code == "login"
+
+    asyncio.run(run())
 
 
 def test_mesh_key_cannot_log_in_as_a_node(mesh: Fleet) -> None:
@@ -198,9 +219,10 @@ BLOCKED = [
 def test_max_role_blocks_a_node_that_calls_the_host_directly(mesh: Fleet, method: str, max_role: str) -> None:
     """The caller uses the key of the host `admin`, as root there could, and so bypasses the checks of its agent."""
     key = key_of(mesh, "node key")
+    username = member_username(node_key_file(mesh), mesh.agents[max_role])
 
     async def call() -> None:
-        link = await log_in(mesh, max_role, key, "member")
+        link = await log_in(mesh, max_role, key, username)
         try:
             if method == "connect":
                 await link.tunnel(raw_tunnel(method), {}, DEFAULT_WAIT_S)

@@ -120,32 +120,26 @@ def test_hosts_in_the_operators_own_folder_stay_until_their_node_keys_are_report
     assert report["hosts"] == ["desk", "web-1"]
     desk.ok("run", "desk", "web-1", "--yes", "--", "true")
     assert accepted_logins(copy, own_host) == set()
-    assert accepted_logins(copy, web_1.own) == {"member"}, "the copy includes the state folder"
+    assert accepted_logins(copy, web_1.own) == set(), "the copy has the node key, but not the mesh key"
     desk.ok(*suggested_command(report["next_steps"], "qd forget"), "--yes")
     assert_locked_out([copy], [web_1.own])
 
 
-@pytest.mark.parametrize("is_online_at_the_thief", [False, True])
-def test_host_of_a_restored_folder_rejoins_with_a_node_key_that_the_thief_lacks(
-    site: Site, is_online_at_the_thief: bool
-) -> None:
+def test_host_of_a_restored_folder_rejoins_without_readmitting_the_thief(site: Site) -> None:
     thief = site.desk
     (web_1,) = site.deploy("web-1")
     stolen_host = thief.start_node("desk", *PATIENT, peers=[web_1.own])
     wait_for_members(web_1.own, stolen_host)
+    stolen_host.stop()
     restored = site.copy(thief, "restored")
-    if not is_online_at_the_thief:
-        stolen_host.stop()
 
-    report = lock_out(restored, *REVOKE, "desk", "--via", address(web_1.own))
+    lock_out(restored, *REVOKE, "desk", "--via", address(web_1.own))
 
-    assert report["stolen"] == ["desk"]
-    assert report["hosts"] == ["web-1"]
     restored_host = restored.start_node("desk", *PATIENT, peers=[web_1.own])
     assert_locked_out([thief], [web_1.own, restored_host])
 
 
-def test_colleagues_restored_folder_joins_with_keys_that_the_thief_lacks(site: Site) -> None:
+def test_colleagues_restored_folder_joins_without_readmitting_the_thief(site: Site) -> None:
     desk = site.desk
     (web_1,) = site.deploy("web-1")
     thief = site.enrol("laptop")
@@ -156,39 +150,10 @@ def test_colleagues_restored_folder_joins_with_keys_that_the_thief_lacks(site: S
     stolen_node.stop()
     restored = site.copy(thief, "restored")
     lock_out(desk, *REVOKE, fingerprint(thief.key))
-    other_admin = ("--operator-key", str(desk.key), "--via", address(web_1.own))
-    rotated = restored.qd("rotate-key", "--yes", *other_admin, timeout_s=120)
-    assert rotated.returncode == 0 and "keeps the old key" in rotated.stderr, rotated.stderr
-    token = desk.qd_json("invite")["token"]
 
-    early_node = restored.start_node("laptop", *flags, peers=[web_1.own])
-    early_node.wait("node.ready")
-    refused = restored.qd("join", token)
-    assert refused.returncode != 0 and "still running" in refused.stderr
-    early_node.stop()
-    assert mesh_keys(restored).isdisjoint(mesh_keys(web_1))
-    restored.ok("join", token)
+    restored.ok("join", desk.qd_json("invite")["token"])
 
-    early_node.start()
-    wait_for_members(web_1.own, early_node)
-    assert_locked_out([thief], [web_1.own, early_node])
-    desk.grant(restored.key, "operate")
-    wait_for_role([web_1.own], restored.key, "operate")
-
-
-def test_restored_folder_gets_the_new_mesh_key_if_another_key_signs_its_lock_out(site: Site) -> None:
-    thief = site.desk
-    (web_1,) = site.deploy("web-1")
-    other_key = site.new_key("token")
-    thief.grant(other_key, "admin")
-    stolen_node = thief.start_node("desk", "--workstation", *PATIENT, peers=[web_1.own])
-    wait_for_members(web_1.own, stolen_node)
-    stolen_node.stop()
-    restored = site.copy(thief, "restored")
-
-    lock_out(restored, *REVOKE, "desk", "--operator-key", str(other_key), "--via", address(web_1.own))
-
-    restored_node = restored.start_node("desk", "--workstation", *PATIENT, peers=[web_1.own])
+    restored_node = restored.start_node("laptop", *flags, peers=[web_1.own])
     assert_locked_out([thief], [web_1.own, restored_node])
 
 

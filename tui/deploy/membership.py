@@ -224,7 +224,7 @@ class MeshMembership:
             check_first_keys(bundle.genesis, trusted, self.mesh, client.name)
             # Optional: a console without current keys connects as a client instead of joining.
             with log_and_ignore(logger, "updating the local mesh keys", QuarterdeckError):
-                await update_own_keys(home, client, bundle)
+                update_own_keys(home, self.mesh, bundle)
         seeds = list(dict.fromkeys([*read_seeds(home, self.mesh)[: SEEDS_MAX // 2], *bundle.seeds]))
         return msgspec.json.encode(msgspec.structs.replace(bundle, seeds=seeds[:SEEDS_MAX]))
 

@@ -9,17 +9,13 @@ import msgspec
 
 from agent.core.api.admission import JOIN, JoinBundle
 from agent.core.api.operations import INVITE, InviteRequest, InviteResponse
-from agent.core.lists.listing import Query
-from agent.core.lists.operators import OPERATORS
 from agent.mesh.admission.bootstrap import make_join_bundle
 from agent.mesh.admission.genesis_file import trusted_first_keys
 from agent.mesh.admission.invitations import FIRST_KEYS_MAX, decode_token, encode_token
 from agent.mesh.admission.keyring import KeyFile, pack_ring, unpack_ring
-from agent.mesh.admission.rekey import local_nodes
 from agent.process.event_log import wall_ms
 from agent.process.home import Home, read_identity
-from agent.process.home.own_keys import key_fingerprint
-from discovery.errors import QuarterdeckError, Refused
+from discovery.errors import QuarterdeckError
 from discovery.identity import Identity, verify
 from discovery.rpc import Empty
 from tui.ops.scope import Scope, print_notice
@@ -83,41 +79,18 @@ def local_join_bundle(home: Home, mesh: str) -> JoinBundle:
     return make_join_bundle(home, mesh, pack_ring(keyring, _identity(home, mesh).sign, wall_ms()), [])
 
 
-async def update_own_keys(home: Home, client: Client, bundle: JoinBundle) -> None:
-    """Stores the bundle's mesh key if the local one is older, so that a console on this machine can join.
-
-    Raises Refused `revoked` instead if that would readmit a node whose key a thief may have.
-    """
-    mesh = client.mesh
-    if mesh not in home.meshes():
-        return
-    keyring = unpack_ring(bundle.ring, mesh, _identity(home, mesh).pub, verify, wall_ms())
-    key_file = KeyFile(home.mesh_key_file(mesh), mesh)
-    is_cut_off = set(key_file.read(wall_ms()).ring.secrets()).isdisjoint(keyring.ring.secrets())
-    if is_cut_off and await _has_exposed_nodes(home, client):
-        raise Refused(
-            "revoked",
-            "its operator key is revoked, so it needs new keys; run `qd invite`, then `qd join` here",
-        )
-    key_file.advance(keyring, wall_ms())
-
-
-async def _has_exposed_nodes(home: Home, client: Client) -> bool:
-    """Returns True if this folder may be the restored backup of a stolen machine, with node keys that still work."""
-    node_ids = set(local_nodes(home, client.mesh))
-    if not node_ids:
-        return False
-    listing = await client.fetch(OPERATORS, Query(mesh=client.mesh, all=True))
-    revoked = {key.fingerprint for key in listing.typed_rows() if key.revoked}
-    admissible_ids = node_ids.difference(listing.more.get("stolen", ()))
-    return key_fingerprint(home.operator_key_file) in revoked and bool(admissible_ids)
+def update_own_keys(home: Home, mesh: str, bundle: JoinBundle) -> None:
+    """Stores the bundle's mesh key if the local one is older, so that a console on this machine can join."""
+    if mesh in home.meshes():
+        keyring = unpack_ring(bundle.ring, mesh, _identity(home, mesh).pub, verify, wall_ms())
+        KeyFile(home.mesh_key_file(mesh), mesh).advance(keyring, wall_ms())
 
 
 async def fetch_rotated_key(scope: Scope, client: Client) -> None:
     """Fetches the new mesh key after a rotation. Skipped if the client uses a local node, which already has the key."""
     if client.entry is None and client.mesh in scope.home.meshes():
         try:
-            await update_own_keys(scope.home, client, await fetch_join_bundle(scope, client))
+            update_own_keys(scope.home, client.mesh, await fetch_join_bundle(scope, client))
         except QuarterdeckError as error:
             print_notice(f"this machine keeps the old key, so its console will attach to a host: {error}")
 

@@ -25,16 +25,6 @@ class Theft:
 
 
 @dataclass(frozen=True)
-class LocalNodes:
-    """The mesh's nodes on the machine that runs the command."""
-
-    running: Collection[str]
-    """Ids of the nodes that run on this machine."""
-    copied: Collection[str]
-    """Ids of the nodes whose private key the thief may have copied from this machine's folder."""
-
-
-@dataclass(frozen=True)
 class MeshView:
     """A snapshot of a mesh's nodes and operator keys, as reported by one host."""
 
@@ -65,8 +55,6 @@ class TheftPlan:
     """Consoles and workstations, which have to join again."""
     at_risk: list[ListedNode] = field(default_factory=list)
     """Hosts that get the new mesh key although they store a stolen key, because no other host is running."""
-    copied: list[ListedNode] = field(default_factory=list)
-    """Hosts that are locked out permanently, because the thief may have copied their node key from this machine."""
 
     @property
     def older(self) -> list[ListedNode]:
@@ -80,20 +68,19 @@ class TheftPlan:
 
 
 def plan_theft(
-    theft: Theft, view: MeshView, signer: Collection[str], local: LocalNodes, now_ms: int
+    theft: Theft, view: MeshView, signer: Collection[str], local_nodes: Collection[str], now_ms: int
 ) -> TheftPlan:
     """Returns the steps of a lock-out.
 
-    `signer` has the fingerprint of the signing key, and for a certificate also that of its authority.
+    `signer` has the fingerprint of the signing key, and for a certificate also that of its authority. `local_nodes` has
+    the ids of the nodes that run with this machine's configuration folder, whose keys the command replaces.
     """
     revoke = keys_to_revoke(theft, view.keys, signer)
     revoked = {key.fingerprint for key in revoke}
     remaining = roster_lines(key for key in view.keys if key.fingerprint not in revoked)
     needs_new_key = not theft.keys.isdisjoint(signer) or not has_admin(remaining, now_ms)
     plan = TheftPlan(needs_new_key, revoke, [], [], [], [])
-    _classify_nodes(plan, theft, view, local.running)
-    if plan.coordinators:
-        _select_copied_hosts(plan, local.copied)
+    _classify_nodes(plan, theft, view, local_nodes)
     return plan
 
 
@@ -123,17 +110,6 @@ def _classify_nodes(plan: TheftPlan, theft: Theft, view: MeshView, local_nodes: 
             plan.exposed.remove(node)
             plan.hosts.append(node)
             plan.at_risk.append(node)
-
-
-def _select_copied_hosts(plan: TheftPlan, copied_ids: Collection[str]) -> None:
-    """Moves the hosts whose node key is in a stolen folder from `plan.exposed` and `plan.offline` to `plan.copied`.
-
-    Leaving such a host out isn't enough. The command stores the new mesh key beside the host's node key, so the host
-    would rejoin at its next start, and the thief could then log in as that member.
-    """
-    for left_out in (plan.exposed, plan.offline):
-        plan.copied.extend(host for host in left_out if host.id in copied_ids)
-        left_out[:] = [host for host in left_out if host.id not in copied_ids]
 
 
 def keys_to_revoke(

@@ -24,8 +24,6 @@ class MeshPreview(msgspec.Struct, frozen=True, kw_only=True):
     wall_ms: int
     state: str
     """`open`, `used`, `expired` or `withdrawn`."""
-    revoked: tuple[str, ...] = ()
-    """Fingerprints of the revoked operator keys. Sent only for an open invitation, and only since 0.7.0."""
 
 
 class JoinBundle(msgspec.Struct, frozen=True, kw_only=True):

@@ -39,10 +39,6 @@ class InvitationRules:
         """Returns the checksum of the current mesh key. A new invitation is valid only as long as that key is."""
         return key_checksum(self._ring().primary)
 
-    def revoked_keys(self) -> tuple[str, ...]:
-        """Returns the fingerprints of the operator keys that the mesh has revoked."""
-        return tuple(self._state().cuts)
-
     def withdrawal_reason(self, invitation: Invitation) -> str | None:
         """Returns the reason why an invitation no longer works, or None if it works."""
         if self._is_locking_out():

@@ -21,8 +21,8 @@ from agent.core.api.greet import SEEDS_MAX
 from agent.core.settings.option_parsers import host_port
 from agent.mesh.admission.genesis_file import load_genesis, require_genesis
 from agent.mesh.admission.invitations import key_checksum
-from agent.mesh.admission.key_replacement import CLIENT_KEY_COMMENT
-from agent.mesh.admission.keyring import KeyFile, unpack_ring
+from agent.mesh.admission.key_replacement import CLIENT_KEY_COMMENT, replace_client_key
+from agent.mesh.admission.keyring import KeyFile, StoredRing, unpack_ring
 from agent.process.event_log import wall_ms
 from agent.process.home import (
     Home,
@@ -255,6 +255,11 @@ def join_mesh(
     seeds = _merge_seeds(inviter_addrs, bundle.seeds, read_seeds(home, mesh))
     write_if_changed(home.mesh_seeds_file(mesh), _format_seeds(seeds))
 
+    # A folder that was cut off may be the restored backup of a stolen machine. Its client key would admit the thief.
+    if not created and _is_cut_off(KeyFile(key_file, mesh), keys) and home.client_key_file.exists():
+        _replace_client_key(home)
+        changed_files.append(home.client_key_file)
+
     # `advance` keeps a key file that is at least as new, so compare the contents to detect a change.
     old_key_data = None if created else key_file.read_bytes()
     KeyFile(key_file, mesh).advance(keys, wall_ms())
@@ -273,6 +278,19 @@ def join_mesh(
         seeds,
         local_setup.operator_fingerprint,
     )
+
+
+def _is_cut_off(key_file: KeyFile, received: StoredRing) -> bool:
+    """Returns True if the mesh has replaced the stored key, and no longer accepts it."""
+    stored = key_file.read(wall_ms()).ring
+    return stored.order < received.ring.order and stored.primary not in received.ring.secrets()
+
+
+def _replace_client_key(home: Home) -> None:
+    try:
+        replace_client_key(home)
+    except OSError as error:
+        raise _write_error(home.client_key_file, error) from error
 
 
 def make_folders(home: Home, mesh: str) -> None:
@@ -305,7 +323,11 @@ def _write(path: Path, data: bytes) -> None:
     try:
         write_private(path, data)
     except OSError as error:
-        raise LocalError(f"{path}: {error.strerror}; it needs a writable disk with free space") from error
+        raise _write_error(path, error) from error
+
+
+def _write_error(path: Path, error: OSError) -> LocalError:
+    return LocalError(f"{path}: {error.strerror}; it needs a writable disk with free space")
 
 
 def _merge_seeds(*sources: Sequence[Addr]) -> tuple[Addr, ...]:

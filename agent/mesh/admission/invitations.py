@@ -202,7 +202,6 @@ class Rules(Protocol):
     """Decides whether an unused invitation has been withdrawn. Implemented by `InvitationRules`."""
 
     def current_key(self) -> bytes: ...
-    def revoked_keys(self) -> tuple[str, ...]: ...
     def withdrawal_reason(self, invitation: Invitation) -> str | None: ...
 
 
@@ -351,8 +350,7 @@ class Invitations:
         """Returns the mesh's public details and the state of an invitation, without redeeming the invitation."""
         invitation = self._invitations.get(pub)
         state = "expired" if invitation is None else self._state(invitation)
-        revoked = self._rules.revoked_keys() if state == "open" else ()
-        return MeshPreview(**self._bundles.preview(), state=state, wall_ms=self._wall(), revoked=revoked)
+        return MeshPreview(**self._bundles.preview(), state=state, wall_ms=self._wall())
 
     async def redeem(self, pub: bytes, addr: Addr) -> JoinBundle:
         """Marks an invitation as used, and returns the keys and addresses for the new host.

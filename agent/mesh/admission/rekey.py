@@ -98,14 +98,12 @@ class SharedKeys(NamedTuple):
     """The meshes that list the operator key, which prevented its replacement."""
 
 
-async def replace_shared_keys(home: Home, *, revoked_in: str | None = None) -> SharedKeys:
-    """Replaces the client key, and the operator key unless a mesh lists it. Raises LocalError.
-
-    `revoked_in` names a mesh that has revoked the operator key, although the local files may still list that key.
-    """
+async def replace_shared_keys(home: Home) -> SharedKeys:
+    """Replaces the client key, and the operator key unless a mesh lists it. Raises LocalError."""
     operator_key = key_fingerprint(home.operator_key_file)
-    meshes = [mesh for mesh in home.meshes() if mesh != revoked_in]
-    listed_by = [mesh for mesh in meshes if operator_key and await _is_listed(home, mesh, operator_key)]
+    listed_by = [
+        mesh for mesh in home.meshes() if operator_key and await _is_listed(home, mesh, operator_key)
+    ]
     try:
         backups = [replace_client_key(home)]
         # A listed key may be the mesh's only admin. Without a key file there is nothing to replace.

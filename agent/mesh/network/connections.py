@@ -90,6 +90,7 @@ class ConnectionPool:
     """Opens, reuses and closes the SSH links to the members of one gossip pool.
 
     `usable_addrs(member)` returns the addresses at which this node may dial a member, best first.
+    `username_for(member)` returns the username for logging in to a member.
     """
 
     def __init__(
@@ -97,8 +98,7 @@ class ConnectionPool:
         pool: GossipPool,
         identity: Identity,
         usable_addrs: Callable[[Member], list[Addr]],
-        *,
-        username: str = "member",
+        username_for: Callable[[Member], str],
     ) -> None:
         self._pool = pool
         pool.link_messages.subscribe(self._send_over_link)
@@ -106,7 +106,7 @@ class ConnectionPool:
         self.methods: Mapping[str, Handler] = {}
         """Methods that members may call over these links."""
         self.usable_addrs = usable_addrs
-        self._username = username
+        self.username_for = username_for
         self.notes: Mapping[NoteName, SyncNotes] = {}
         """The components whose state is compared in each push/pull, by their key in the message."""
         self.push_pull_done: Topic[[]] = Topic()
@@ -140,7 +140,7 @@ class ConnectionPool:
 
     def for_pool(self, pool: GossipPool, username: str) -> ConnectionPool:
         """Returns a new ConnectionPool for another gossip pool, such as the backbone. Its links log in as `username`."""
-        connections = ConnectionPool(pool, self._identity, self.usable_addrs, username=username)
+        connections = ConnectionPool(pool, self._identity, self.usable_addrs, lambda member: username)
         connections.serve(self.methods, {})
         return connections
 
@@ -362,7 +362,7 @@ class ConnectionPool:
                 self.usable_addrs(member),
                 node_name=member.record.name,
                 identity=self._identity,
-                username=self._username,
+                username=self.username_for(member),
                 expect_pub=member.record.pub,
                 methods=self.methods,
                 timeout_s=self.scale_timeout(DIAL_TIMEOUT_S),

@@ -1,7 +1,7 @@
 """Opens direct links to the nodes of any mesh, and tracks the nodes for which dialling has recently failed.
 
-This node logs in to a member of its own mesh as `member`, with its node key. It logs in to a node of another mesh as
-`mesh`, with the identity key of its own mesh.
+This node logs in to a member of its own mesh with its node key, as `member_login` describes. It logs in to a node of
+another mesh as `mesh`, with the identity key of its own mesh.
 """
 
 from __future__ import annotations
@@ -103,7 +103,7 @@ class DirectDialer:
     def credentials(self, target: Member) -> tuple[Identity, str]:
         """Returns the (key, username) for logging in to the target. Raises Refused `login` if that key is missing."""
         if target.record.mesh == self._mesh:
-            return self._identity, "member"
+            return self._identity, self._connections.username_for(target)
         identity = self._mesh_identity
         if identity is None:
             raise Refused("login", f"this node has no key of {self._mesh} to log in to {target.record.mesh}")

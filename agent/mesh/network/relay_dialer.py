@@ -163,7 +163,7 @@ class RelayDialer:
                 identity=identity,
                 username=username,
                 expect_pub=target.record.pub,
-                methods=self._connections.methods if username == "member" else {},
+                methods=self._connections.methods if target.record.mesh == self._mesh else {},
                 timeout_s=HANDSHAKE_TIMEOUT_S,
                 sock=client_end,
             )

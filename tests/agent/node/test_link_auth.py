@@ -18,6 +18,7 @@ from agent.core.ops.operators_file import Operators
 from agent.core.rights import ANYBODY, FORWARDERS, JOIN, KNOCK, READERS
 from agent.mesh.access.authority import Authority
 from agent.mesh.admission.key_replacement import replace_client_key
+from agent.mesh.network.member_login import MemberLogin
 from agent.mesh.network.ssh_join import SshJoin, derive_login_key
 from agent.node.link_auth import LinkAuth
 from agent.process.home import Home, write_private
@@ -65,6 +66,7 @@ class World:
             federation=SimpleNamespace(knows=self.known.__contains__, authorized_meshes=meshes),  # type: ignore[arg-type]
             authority=Authority(Operators(self.home.operators_file), self._now),
             invitations=nobody,
+            member_login=MemberLogin(KEY.pub, ring.secrets),
             ssh_join=SshJoin(me, nobody, ring, Tasks("links")),
         )
 
@@ -276,7 +278,9 @@ def test_link_of_the_client_key_ends_when_that_key_is_replaced_or_deleted(world:
 
 
 def test_key_that_only_shares_a_members_id_or_has_no_invitation_is_refused(world: World) -> None:
-    world.members[KEY_ID] = SimpleNamespace(id=KEY_ID, record=SimpleNamespace(pub=bytes(32)))
+    world.members[KEY_ID] = SimpleNamespace(
+        id=KEY_ID, record=SimpleNamespace(pub=bytes(32), level=6, back_within_s=None, fresh=None)
+    )
     for username in ("member", "join"):
         assert world.logins.authorise(KEY.pub_openssh(), username, PEER) is None
 

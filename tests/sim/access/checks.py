@@ -8,6 +8,7 @@ from agent.chain.replication.feed_server import ADMIN
 from agent.core.ops.message import NAMESPACE, build_op, new_ulid
 from agent.mesh.admission.invitations import decode_token
 from agent.mesh.admission.keyring import KeyFile
+from agent.mesh.network.member_login import proven_username
 from agent.process.event_log import wall_ms
 from discovery import sshsig
 from discovery.errors import Refused
@@ -90,7 +91,8 @@ class Checks:
 
     def _check_member_logins(self, node: Node) -> None:
         for other, key in self._world.node_keys.items():
-            is_accepted = self._login(node, key, "member") is not None
+            proven = proven_username(self._stored_mesh_keys(other), key.pub, self._world.node_keys[node].pub)
+            is_accepted = any(self._login(node, key, username) for username in ("member", proven))
             if other.is_locked_out or other.mesh is not node.mesh:
                 assert not is_accepted, f"{node} accepts {other} as a member"
             elif other.is_connected and other is not node:
@@ -114,8 +116,11 @@ class Checks:
         valid = set(self._world.running[host].components.network.keys.secrets())
         for node in self._model.nodes:
             if node.mesh is mesh and node.is_locked_out:
-                file = KeyFile(self._world.home(node.machine).mesh_key_file(mesh.name), mesh.name)
-                assert valid.isdisjoint(file.read(wall_ms()).ring.secrets()), f"{node} has a valid mesh key"
+                assert valid.isdisjoint(self._stored_mesh_keys(node)), f"{node} has a valid mesh key"
+
+    def _stored_mesh_keys(self, node: Node) -> list[bytes]:
+        file = KeyFile(self._world.home(node.machine).mesh_key_file(node.mesh.name), node.mesh.name)
+        return file.read(wall_ms()).ring.secrets()
 
     def _check_console_runs_nothing(self, node: Node) -> None:
         """Asks only for the decision on an admin's `run`, so no program starts even if that decision is wrong."""

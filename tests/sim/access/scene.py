@@ -69,8 +69,15 @@ class Scene:
         return Machine(name, is_laptop, f"root@{name}", f"client@{name}", {f"root@{name}": ADMIN})
 
     def add_folder(self, machine: Machine, mesh: Mesh, source: MeshFolder) -> None:
-        """Records that a machine has received a mesh. A machine that had the mesh already gets only the key."""
-        machine.folders.setdefault(mesh, copy(source)).key = source.key
+        """Records that a machine has received a mesh. A machine that had the mesh already gets only the key.
+
+        If that machine was cut off, it also replaces its client key.
+        """
+        folder = machine.folders.setdefault(mesh, copy(source))
+        was_cut_off = folder.key not in mesh.valid_keys and folder.key < source.key
+        folder.key = source.key
+        if was_cut_off:
+            self.replace_keys(machine, own_key=None)
         if machine not in self.model.machines:
             self.model.machines.append(machine)
         self.world.read_keys_of(machine)

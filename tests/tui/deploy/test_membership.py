@@ -253,7 +253,7 @@ def test_stored_seeds_fill_at_most_half_of_a_bundle(lab: Lab, is_down: bool) -> 
     bundle = JoinBundle(
         ring=b"", identity=b"", backbone=None, operators=[], seeds=list(map(addr, [1, *range(20, 40)]))
     )
-    update = AsyncMock(side_effect=LocalError("read-only"))
+    update = Mock(side_effect=LocalError("read-only"))
     lab.mock("fetch_join_bundle", bundle)
     lab.patch.setattr(membership, "local_join_bundle", lambda *_: bundle)
     lab.patch.setattr(membership, "update_own_keys", update)
@@ -262,7 +262,7 @@ def test_stored_seeds_fill_at_most_half_of_a_bundle(lab: Lab, is_down: bool) -> 
     sent = msgspec.json.decode(lab.run(lab.mesh.admission()), type=JoinBundle)
     assert sent.seeds == list(map(addr, [*range(8), *range(20, 28)]))
     assert lab.mesh.is_apart == is_down
-    assert update.call_args == (None if is_down else call(lab.home, lab.agent, bundle))
+    assert update.call_args == (None if is_down else call(lab.home, "lab", bundle))
 
 
 def test_silent_mesh_without_local_keys_admits_nobody(lab: Lab) -> None:

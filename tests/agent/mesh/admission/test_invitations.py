@@ -145,9 +145,6 @@ class Rules:
     def current_key(self) -> bytes:
         return b"mesh key"
 
-    def revoked_keys(self) -> tuple[str, ...]:
-        return ()
-
     def withdrawal_reason(self, invitation) -> str | None:
         return "its author was revoked" if invitation.author == self.revoked else None
 

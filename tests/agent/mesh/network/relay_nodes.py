@@ -91,7 +91,9 @@ class NetworkNode:
         methods = {"who": self.who, "hello": self.hello, "hang": self.hang, **self.relay.methods()}
         methods["by_relay"] = self.by_relay
         self.methods = methods
-        self.contacts = ConnectionPool(cast("GossipPool", self.gossip), self.identity, self.usable_addrs)
+        self.contacts = ConnectionPool(
+            cast("GossipPool", self.gossip), self.identity, self.usable_addrs, lambda member: "member"
+        )
         self.contacts.serve(methods, {})
         self.backbone = self.contacts.for_pool(cast("GossipPool", Gossip()), "backbone")
         self.reach = Router(

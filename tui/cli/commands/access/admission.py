@@ -132,7 +132,6 @@ def join_with_token(scope: Scope, text: str) -> str:
 async def _join(scope: Scope, token: Token) -> None:
     from agent.mesh.admission.bootstrap import has_same_mesh, join_mesh, make_folders
     from agent.mesh.admission.genesis_file import check_first_keys
-    from agent.process.home.own_keys import key_fingerprint
     from agent.process.home.permissions import fix_permissions
 
     home = scope.home
@@ -152,8 +151,7 @@ async def _join(scope: Scope, token: Token) -> None:
                 f"token: issued for mesh {mesh}, but {inviter_addrs[0]} belongs to another mesh"
             )
         _warn_of_clock_skew(preview)
-        has_current_keys = has_same_mesh(home, preview)
-        if has_current_keys and preview.state != "open":
+        if has_same_mesh(home, preview) and preview.state != "open":
             logger.debug("mesh %s: already joined, and the invitation is no longer open", mesh)
             _print_already_joined(scope, preview)
             return
@@ -162,8 +160,6 @@ async def _join(scope: Scope, token: Token) -> None:
         make_folders(home, mesh)
         for folder in fix_permissions(home):
             print_notice(f"{folder}: was writable by other users; permissions fixed")
-        if not has_current_keys and key_fingerprint(home.operator_key_file) in preview.revoked:
-            await _replace_locked_out_keys(home, mesh)
         try:
             bundle = await _call(link, JOIN)
         except Unreachable as error:
@@ -186,26 +182,6 @@ async def _join(scope: Scope, token: Token) -> None:
         print_json(_join_json(home, plan, preview.node))
     else:
         print_text(_join_text(home, plan, preview.node))
-
-
-async def _replace_locked_out_keys(home: Home, mesh: str) -> None:
-    """Replaces the private keys of a folder that may be the restored backup of a stolen machine.
-
-    The thief could otherwise log in with a node's key, as soon as that node has rejoined. Raises Refused `runs` if one
-    of the mesh's nodes is running on this machine.
-    """
-    from agent.mesh.admission.rekey import local_nodes, replace_node_key, replace_shared_keys
-
-    print_notice(f"mesh {mesh} has revoked this machine's operator key, so this machine needs new keys")
-    for name in local_nodes(home, mesh).values():
-        replace_node_key(home, mesh, name)
-    # The operator key is replaced last, because a repeated command recognizes the folder by that key.
-    shared = await replace_shared_keys(home, revoked_in=mesh)
-    for other_mesh in shared.listed_by:
-        print_notice(
-            f"kept the operator key, because it has a role in {other_mesh}; if it was stolen, run "
-            f"`qd operators revoke {shared.kept} --stolen --mesh {other_mesh}`"
-        )
 
 
 async def _connect_to_inviter(token: Token) -> tuple[Link, list[Addr]]:

@@ -37,7 +37,7 @@ from tui.model.user_input.did_you_mean import suggest
 from tui.ops.lock_out import LockOutSession, new_key_file
 from tui.ops.revocation import access_in_other_meshes, find_key, key_label
 from tui.ops.scope import Scope, format_notice, print_notice, suggest_mesh
-from tui.ops.theft_plan import LocalNodes, MeshView, Theft, TheftPlan, keys_stored_on, plan_theft
+from tui.ops.theft_plan import MeshView, Theft, TheftPlan, keys_stored_on, plan_theft
 from tui.prompts import ask_text
 
 logger = logging.getLogger(__name__)
@@ -190,10 +190,8 @@ async def _lock_out(
     mesh = str(scope.mesh)
     if len(scope.home.meshes()) > 1:
         suggest_mesh(mesh)
-    local = LocalNodes(_running_node_ids(scope.home), _copied_nodes(scope.home, mesh, theft))
-    plan = plan_theft(theft, view, await session.signer_keys(), local, wall_ms())
+    plan = plan_theft(theft, view, await session.signer_keys(), _running_node_ids(scope.home), wall_ms())
     _check_plan(plan, command)
-    theft = replace(theft, hosts={**theft.hosts, **{host.id: host.name for host in plan.copied}})
     if plan.older:
         problems.append(
             f"{levels.too_old(*_names(plan.older), to='lock out a machine')}, and repeat this command"
@@ -287,9 +285,10 @@ async def _run_steps(session: LockOutSession, theft: Theft, plan: TheftPlan, rep
     """Replaces the keys of this machine, revokes the stolen keys, and replaces the mesh key, in that order."""
     scope = session.scope
     home = scope.home
+    is_folder_stolen = _is_home_stolen(home, theft)
     if plan.needs_new_key:
         report["new_key"] = await _replace_signer(session, theft)
-    if _is_home_stolen(home, theft) and replace_client_key(home):
+    if is_folder_stolen and replace_client_key(home):
         await session.aclose()  # a login with the old client key is about to be closed
 
     report["revoked"] = []
@@ -305,24 +304,24 @@ async def _run_steps(session: LockOutSession, theft: Theft, plan: TheftPlan, rep
         logger.debug("keeping the mesh key, because no host can coordinate its replacement")
         report["hosts"] = []
         return
-    staying = {host.id for host in plan.hosts}
-    copied = _copied_nodes(home, report["mesh"], theft)
-    to_rekey = {node_id: name for node_id, name in copied.items() if node_id not in staying}
-    await _replace_mesh_key(session, theft, plan, report, to_rekey)
+    own_consoles = _own_consoles(home, report["mesh"], await session.view()) if is_folder_stolen else {}
+    await _replace_mesh_key(session, theft, plan, report, own_consoles)
     for host_id in theft.hosts:
         forget_host(home, host_id)
-    _rekey_local_nodes(home, to_rekey.values(), report)
+    _rekey_local_nodes(home, own_consoles.values(), report)
 
 
 async def _replace_mesh_key(
-    session: LockOutSession, theft: Theft, plan: TheftPlan, report: LockOutReport, copied_ids: Iterable[str]
+    session: LockOutSession, theft: Theft, plan: TheftPlan, report: LockOutReport, own_consoles: Iterable[str]
 ) -> None:
-    """Gives a new mesh key to the plan's hosts, and locks out the stolen hosts and the node ids in `copied_ids`.
+    """Gives a new mesh key to the plan's hosts, and locks out the stolen hosts and the node ids in `own_consoles`.
 
     Hosts that don't receive the key are added to `plan.offline`.
     """
     scope = session.scope
-    remaining = await session.replace_mesh_key([host.id for host in plan.hosts], {*theft.hosts, *copied_ids})
+    remaining = await session.replace_mesh_key(
+        [host.id for host in plan.hosts], {*theft.hosts, *own_consoles}
+    )
     failed = [host for host in plan.hosts if host.id not in remaining]
     plan.offline.extend(failed)
     report["left_out"] += _names(failed)
@@ -371,9 +370,13 @@ async def _replace_signer(session: LockOutSession, theft: Theft) -> str:
     return str(path)
 
 
-def _copied_nodes(home: Home, mesh: str, theft: Theft) -> dict[str, str]:
-    """Returns the folder name of each node whose private key the thief may have copied from `home`, by node id."""
-    return local_nodes(home, mesh) if _is_home_stolen(home, theft) else {}
+def _own_consoles(home: Home, mesh: str, view: MeshView) -> dict[str, str]:
+    """Returns the folder name of each console or workstation node of this machine, by node id.
+
+    These nodes must be locked out too if the thief has a copy of `home`, which contains their private keys.
+    """
+    hosts = {node.id for node in view.nodes if node.is_host}
+    return {node_id: name for node_id, name in local_nodes(home, mesh).items() if node_id not in hosts}
 
 
 async def _add_next_steps(
@@ -399,11 +402,6 @@ async def _add_next_steps(
         steps.append(
             f"{name} stores a stolen key: run `qd forget {name} --stolen` if that is the stolen machine; otherwise "
             f"run `qd rekey {name}` on it, then `qd deploy {name}`"
-        )
-    for name in _names(plan.copied):
-        steps.append(
-            f"the node key of {name} was in the stolen folder, so {name} has to rejoin as a new node: start its agent "
-            f"on this machine; if it is another machine of yours, run `qd undeploy {name}`, then `qd deploy {name}`"
         )
     if _is_home_stolen(home, theft):
         own_nodes = _running_node_ids(home)
