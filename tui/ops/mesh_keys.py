@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from agent.core.api.admission import JOIN, JoinBundle
+from agent.core.api.admission import GENERATIONS_PER_ROTATION, JOIN, JoinBundle
 from agent.core.api.operations import INVITE, InviteRequest, InviteResponse
-from agent.mesh.admission.bootstrap import make_join_bundle
+from agent.mesh.admission.bootstrap import make_join_bundle, replace_client_key_if_behind
 from agent.mesh.admission.genesis_file import trusted_first_keys
 from agent.mesh.admission.invitations import FIRST_KEYS_MAX, decode_token, encode_token
 from agent.mesh.admission.keyring import KeyFile, pack_ring, unpack_ring
@@ -79,10 +79,15 @@ def local_join_bundle(home: Home, mesh: str) -> JoinBundle:
     return make_join_bundle(home, mesh, pack_ring(keyring, _identity(home, mesh).sign, wall_ms()), [])
 
 
-def update_own_keys(home: Home, mesh: str, bundle: JoinBundle) -> None:
-    """Stores the bundle's mesh key if the local one is older, so that a console on this machine can join."""
+def update_own_keys(home: Home, mesh: str, bundle: JoinBundle, *, after_own_rotation: bool = False) -> None:
+    """Stores the bundle's mesh key if the local one is older, so that a console on this machine can join.
+
+    With `after_own_rotation`, this machine has just replaced the mesh key, so that change doesn't count as a missed one.
+    """
     if mesh in home.meshes():
         keyring = unpack_ring(bundle.ring, mesh, _identity(home, mesh).pub, verify, wall_ms())
+        own_generations = GENERATIONS_PER_ROTATION if after_own_rotation else 0
+        replace_client_key_if_behind(home, mesh, keyring.ring.generation - own_generations)
         KeyFile(home.mesh_key_file(mesh), mesh).advance(keyring, wall_ms())
 
 
@@ -90,7 +95,9 @@ async def fetch_rotated_key(scope: Scope, client: Client) -> None:
     """Fetches the new mesh key after a rotation. Skipped if the client uses a local node, which already has the key."""
     if client.entry is None and client.mesh in scope.home.meshes():
         try:
-            update_own_keys(scope.home, client.mesh, await fetch_join_bundle(scope, client))
+            update_own_keys(
+                scope.home, client.mesh, await fetch_join_bundle(scope, client), after_own_rotation=True
+            )
         except QuarterdeckError as error:
             print_notice(f"this machine keeps the old key, so its console will attach to a host: {error}")
 

@@ -9,6 +9,8 @@ from discovery.rpc import Empty, Method
 
 Pub = Annotated[bytes, Meta(min_length=32, max_length=32)]
 """An ed25519 public key."""
+GENERATIONS_PER_ROTATION = 2
+"""The key ring's generation rises once when the new key is added, and again when the mesh switches to that key."""
 
 
 class MeshPreview(msgspec.Struct, frozen=True, kw_only=True):

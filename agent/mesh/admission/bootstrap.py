@@ -22,7 +22,7 @@ from agent.core.settings.option_parsers import host_port
 from agent.mesh.admission.genesis_file import load_genesis, require_genesis
 from agent.mesh.admission.invitations import key_checksum
 from agent.mesh.admission.key_replacement import CLIENT_KEY_COMMENT, replace_client_key
-from agent.mesh.admission.keyring import KeyFile, StoredRing, unpack_ring
+from agent.mesh.admission.keyring import KeyFile, unpack_ring
 from agent.process.event_log import wall_ms
 from agent.process.home import (
     Home,
@@ -239,7 +239,8 @@ def join_mesh(
             files.append(path)
 
     identity_file = home.mesh_identity_file(mesh)
-    if not identity_file.exists():
+    has_joined_before = identity_file.exists()
+    if not has_joined_before:
         write_if_changed(identity_file, bundle.identity)
         public_file = identity_file.with_name(identity_file.name + ".pub")
         write_if_changed(public_file, (identity.pub_openssh(f"mesh {mesh}") + "\n").encode())
@@ -255,9 +256,7 @@ def join_mesh(
     seeds = _merge_seeds(inviter_addrs, bundle.seeds, read_seeds(home, mesh))
     write_if_changed(home.mesh_seeds_file(mesh), _format_seeds(seeds))
 
-    # A folder that was cut off may be the restored backup of a stolen machine. Its client key would admit the thief.
-    if not created and _is_cut_off(KeyFile(key_file, mesh), keys) and home.client_key_file.exists():
-        _replace_client_key(home)
+    if has_joined_before and replace_client_key_if_behind(home, mesh, keys.ring.generation):
         changed_files.append(home.client_key_file)
 
     # `advance` keeps a key file that is at least as new, so compare the contents to detect a change.
@@ -280,15 +279,18 @@ def join_mesh(
     )
 
 
-def _is_cut_off(key_file: KeyFile, received: StoredRing) -> bool:
-    """Returns True if the mesh has replaced the stored key, and no longer accepts it."""
-    stored = key_file.read(wall_ms()).ring
-    return stored.order < received.ring.order and stored.primary not in received.ring.secrets()
+def replace_client_key_if_behind(home: Home, mesh: str, generation: int) -> bool:
+    """Replaces the client key if the folder's mesh key is missing, or older than `generation`. Returns True if it did.
 
-
-def _replace_client_key(home: Home) -> None:
+    Call this before storing the current mesh key. A folder that has missed a key change may be the restored backup of
+    a stolen machine, whose client key would admit the thief. Raises LocalError if a key can't be read or written.
+    """
+    key_file = KeyFile(home.mesh_key_file(mesh), mesh)
+    # `qd deploy` moves an outdated key away first.
+    if key_file.path.exists() and key_file.read(wall_ms()).ring.generation >= generation:
+        return False
     try:
-        replace_client_key(home)
+        return replace_client_key(home) is not None
     except OSError as error:
         raise _write_error(home.client_key_file, error) from error
 

@@ -123,6 +123,8 @@ def rotate_key(scene: Scene) -> None:
     retire = "6h" if keep_old else "1s"
     scene.log.append(f"{admin} rotates the key of {mesh.name}, with --retire {retire}")
     scene.world.qd_as(admin, via, "rotate-key", "--retire", retire, "--yes").json()
+    if admin.machine.folders[mesh].key < mesh.key:
+        scene.replace_keys(admin.machine, own_key=None)
     receivers = [admin.machine, *(node.machine for node in scene.model.connected(mesh))]
     scene.model.replace_mesh_key(mesh, receivers, keep_old=keep_old)
 

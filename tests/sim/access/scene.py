@@ -71,12 +71,12 @@ class Scene:
     def add_folder(self, machine: Machine, mesh: Mesh, source: MeshFolder) -> None:
         """Records that a machine has received a mesh. A machine that had the mesh already gets only the key.
 
-        If that machine was cut off, it also replaces its client key.
+        If that machine has missed a mesh key, it also replaces its client key.
         """
         folder = machine.folders.setdefault(mesh, copy(source))
-        was_cut_off = folder.key not in mesh.valid_keys and folder.key < source.key
+        was_behind = folder.key < source.key
         folder.key = source.key
-        if was_cut_off:
+        if was_behind:
             self.replace_keys(machine, own_key=None)
         if machine not in self.model.machines:
             self.model.machines.append(machine)

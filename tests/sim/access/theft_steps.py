@@ -25,7 +25,7 @@ def steal_host(scene: Scene) -> None:
         scene.settle()
     scene.world.qd_as(admin, via, "forget", machine.name, "--stolen", "--yes").json()
     # A clone of the stolen host can't tell whether the thief has its client key too, and replaces that key.
-    if machine.own_key in admin.machine.former_keys:
+    if machine.own_key in admin.machine.former_keys or _has_missed_a_mesh_key(admin, mesh):
         scene.replace_keys(admin.machine, own_key=None)
     _record_lock_out(scene, mesh, admin, machine.own_key, copies)
 
@@ -58,7 +58,7 @@ def steal_laptop(scene: Scene) -> None:
     if admin.machine is laptop:
         _replace_own_key(scene, admin, via, thief)
     else:
-        _revoke_stolen(scene, admin, via, key)
+        _revoke_another_key(scene, admin, via, key)
         _record_lock_out(scene, mesh, admin, key, [thief, laptop])
     if not is_thief_first:
         thief_node.is_locked_out = True
@@ -72,7 +72,7 @@ def steal_personal_key(scene: Scene) -> None:
     admin = scene.choose(admin for admin in model.permanent_admins(mesh) if admin.key != key)
     via = scene.choose(model.connected_hosts(mesh))
     scene.log.append(f"{key} is stolen; {admin} locks it out, through {via}")
-    _revoke_stolen(scene, admin, via, key)
+    _revoke_another_key(scene, admin, via, key)
     _record_lock_out(scene, mesh, admin, key, [])
 
 
@@ -89,6 +89,17 @@ def _replace_own_key(scene: Scene, owner: Operator, via: Node, thief: Machine) -
     scene.replace_keys(laptop, own_key=new_key)
     mesh.grant(new_key, ADMIN, owner.key)
     _record_lock_out(scene, mesh, Operator(laptop, new_key), owner.key, [thief])
+
+
+def _has_missed_a_mesh_key(admin: Operator, mesh: Mesh) -> bool:
+    """Such a machine replaces its client key when it receives the new mesh key."""
+    return admin.machine.folders[mesh].key < mesh.key
+
+
+def _revoke_another_key(scene: Scene, admin: Operator, via: Node, key: str) -> None:
+    _revoke_stolen(scene, admin, via, key)
+    if _has_missed_a_mesh_key(admin, via.mesh):
+        scene.replace_keys(admin.machine, own_key=None)
 
 
 def _revoke_stolen(scene: Scene, admin: Operator, via: Node, key: str) -> None:

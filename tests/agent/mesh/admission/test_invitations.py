@@ -47,6 +47,7 @@ from agent.process.home import Home, read_identity, read_secret
 from discovery.errors import LocalError, Refused
 from discovery.identity import Identity
 from tests.refusals import refusal_code
+from tui.ops.mesh_keys import update_own_keys
 
 HOST = Identity.from_seed(bytes(32))
 NOW_MS = 1_800_000_000_000
@@ -373,9 +374,9 @@ def glance(home: Home, mesh: str = "alpha") -> MeshPreview:
     )
 
 
-def rotated(home: Home) -> None:
+def rotated(home: Home, new_key: bytes = bytes([7]) * 32) -> None:
     kept = ring_of(home)
-    for step in (lambda r: start_rotation(r, bytes([7]) * 32, 60_000), switch_ring):
+    for step in (lambda r: start_rotation(r, new_key, 60_000), switch_ring):
         kept = advance_keys(kept, step(kept.ring), NOW_MS)
     KeyFile(home.mesh_key_file("alpha"), "alpha").advance(kept, NOW_MS)
 
@@ -432,8 +433,32 @@ def test_home_that_was_away_during_a_rotation_joins_anew(homes: tuple[Home, Home
     rotated(one)
     assert has_same_mesh(other, glance(one)) is False
     joining = join_mesh(other, "alpha", bundle(one), [])
-    assert not joining.created and joining.changed == (other.mesh_key_file("alpha"),)
+    assert not joining.created and joining.changed == (other.client_key_file, other.mesh_key_file("alpha"))
     assert ring_of(other).ring.order == ring_of(one).ring.order
+
+
+@pytest.mark.parametrize("route", ["join", "deploy to this host", "deploy from here", "rotate from here"])
+@pytest.mark.parametrize("has_missed_a_key", [False, True])
+def test_home_gets_a_new_client_key_if_it_has_missed_a_mesh_key(
+    homes: tuple[Home, Home], route: str, has_missed_a_key: bool
+) -> None:
+    one, other = homes
+    join_mesh(other, "alpha", bundle(one), [])
+    client_key = other.client_key_file.read_bytes()
+    if has_missed_a_key:
+        rotated(one)
+
+    if route == "rotate from here":
+        rotated(one, new_key=bytes([8]) * 32)
+    if route == "deploy to this host" and has_missed_a_key:
+        other.mesh_key_file("alpha").unlink()
+    if route.endswith("from here"):
+        update_own_keys(other, "alpha", bundle(one), after_own_rotation=route == "rotate from here")
+    else:
+        join_mesh(other, "alpha", bundle(one), [])
+
+    assert ring_of(other).ring.order == ring_of(one).ring.order
+    assert (other.client_key_file.read_bytes() != client_key) == has_missed_a_key
 
 
 def test_home_with_another_mesh_of_that_name_is_refused(homes: tuple[Home, Home]) -> None:

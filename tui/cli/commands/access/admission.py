@@ -11,7 +11,14 @@ from typing import TYPE_CHECKING
 
 import click
 
-from agent.core.api.admission import ADMISSION, JOIN, KEYS, KeysResponse, MeshPreview
+from agent.core.api.admission import (
+    ADMISSION,
+    GENERATIONS_PER_ROTATION,
+    JOIN,
+    KEYS,
+    KeysResponse,
+    MeshPreview,
+)
 from discovery.errors import LocalError, Refused, RemoteError, Unreachable
 from discovery.rpc import Empty, Method, Response
 from discovery.wording import counted, some_names, span_text, with_advice
@@ -42,8 +49,6 @@ DEAD_RETENTION_MS = 60_000
 """Time for which a dead node stays in the other members' views."""
 VIEW_LAG_S = 2.0
 """Maximum delay between two members detecting the same dead node."""
-GENERATIONS_PER_ROTATION = 2
-"""The key ring's generation rises once when the new key is added, and again when the mesh switches to that key."""
 TOKEN_MAX_CHARS = 4096
 
 
