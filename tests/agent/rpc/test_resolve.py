@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import base64
 from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
 
+from agent.process.home.home import RunEntry
 from agent.rpc.resolve import NodeNames, NodeResolver
 from discovery.errors import Refused
 from discovery.host_facts import HostFacts
-from discovery.identity import id_text
+from discovery.identity import Identity, id_text
+from discovery.levels import PROVEN_LOGINS, supports
 from discovery.lifecycle import Evidence, State
 
 ME = 1
@@ -29,7 +32,9 @@ class View:
         self.stones: dict[int, Any] = {}
         self.running: list[Any] = []
         swim = SimpleNamespace(local=member(ME, "me"), members=self.members, tombstones=self.stones)
-        me = SimpleNamespace(id=ME, name="me", home=SimpleNamespace(running=lambda: self.running))
+        me = SimpleNamespace(
+            id=ME, name="me", build="own", home=SimpleNamespace(running=lambda: self.running)
+        )
         departed = SimpleNamespace(gone={}, describe=lambda node: None)
         meshes = SimpleNamespace(find=lambda node: None, remote_nodes=list, departures=departed)
         self.names = NodeNames(cast(Any, me), cast(Any, swim))
@@ -60,6 +65,21 @@ def test_name_of_departed_node_is_gone_until_reused() -> None:
     assert refused.value.code == "gone"
     view.members[3] = member(3, "web")
     assert view.who.resolve("web")["id"] == id_text(3)
+
+
+@pytest.mark.parametrize(("build", "gets_proof"), [("own", True), ("another", False)])
+def test_local_node_that_has_not_joined_gets_a_login_proof_if_it_runs_this_build(
+    build: str, gets_proof: bool
+) -> None:
+    view = View()
+    key = Identity.from_seed(bytes(32))
+    pub = base64.b64encode(key.pub).decode()
+    view.running.append(
+        RunEntry(1, 0.0, id_text(key.id), pub, "new", "lab", "compute", "127.0.0.1:7420", build)
+    )
+    found = view.who.by_id(id_text(key.id))
+    assert found is not None
+    assert supports(found.record, PROVEN_LOGINS) == gets_proof
 
 
 def test_id_of_unknown_or_departed_node_is_refused() -> None:
