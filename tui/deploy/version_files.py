@@ -34,7 +34,7 @@ def add_version(install: Installation, payload: IO[bytes]) -> None:
     new = versions / f".{target.name}"
     try:
         unpack(install, payload, new)
-        # With SELinux, new files inherit their folder's label, and systemd would then run the agent in its own domain.
+        # With SELinux, new files inherit their folder's label, and the agent would then run in systemd's domain.
         run_command(["restorecon", "-R", str(new)])
         os.sync()  # Flush before the rename, so that a power loss can't leave a partial version.
         if target.is_dir():
