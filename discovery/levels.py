@@ -67,7 +67,7 @@ IMAGE_UPDATES = 7
 LOCK_OUTS = 7
 """A node enforces lock-outs, lists the keys that it accepts, and has disabled the keys that earlier versions copied."""
 PROVEN_LOGINS = 7
-"""A node proves that it has the mesh key when it logs in to a member, and requires that proof from such members."""
+"""A node proves the mesh key on both ends of its links to members, and requires that proof from such members."""
 
 
 def level_of(node: Record | Mapping[str, object]) -> int:

@@ -60,7 +60,6 @@ def make_api(resources: NodeResources, gossip: Gossip, network: Network, workloa
         federation=federation,
         authority=workload.chains.authority,
         invitations=workload.access.invitations,
-        member_login=network.member_login,
         ssh_join=network.ssh_join,
     )
     listener = Listener(
@@ -71,6 +70,7 @@ def make_api(resources: NodeResources, gossip: Gossip, network: Network, workloa
         on_refused=link_auth.on_refused,
         receive=link_auth.start_ssh_session,
         scale_timeout=connections.scale_timeout,
+        mesh_keys=network.keys.secrets,
     )
     relay = Relay(
         name=context.name,

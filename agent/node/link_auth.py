@@ -16,7 +16,6 @@ from agent.mesh.access.authority import Authority
 from agent.mesh.admission.invitations import Invitations
 from agent.mesh.federation.federation import Federation
 from agent.mesh.network.connections import ConnectionPool
-from agent.mesh.network.member_login import MemberLogin, is_member_username
 from agent.mesh.network.ssh_join import SshJoin
 from agent.process.event_log import wall_ms
 from agent.process.home import read_identity
@@ -25,7 +24,9 @@ from agent.process.tasks import PEER_ERRORS, Tasks
 from discovery.bounded_dict import BoundedDict
 from discovery.errors import LocalError, Refused
 from discovery.identity import node_id, openssh_blob, openssh_pub
+from discovery.levels import PROVEN_LOGINS, supports
 from discovery.links import OPERATOR_USERNAME, Link, Login, SessionHandler, StockSession
+from discovery.links.key_proof import MISSING_PROOF, WRONG_PROOF
 from discovery.links.limits import LoginKind, Role
 from discovery.member import Addr, Member, addr_text
 from discovery.sshkey import fingerprint
@@ -58,7 +59,6 @@ class LinkAuth:
         federation: Federation,
         authority: Authority,
         invitations: Invitations,
-        member_login: MemberLogin,
         ssh_join: SshJoin,
     ) -> None:
         self._context = context
@@ -67,7 +67,6 @@ class LinkAuth:
         self._federation = federation
         self._authority = authority
         self._invitations = invitations
-        self._member_proofs = member_login
         self._ssh_join = ssh_join
         self._report_times: deque[float] = deque()
         self._repeats: dict[tuple[str, str, str | None], int] = {}
@@ -115,14 +114,11 @@ class LinkAuth:
         # Only operators may use a key type other than Ed25519.
         if pub is None:
             return None
-        if is_member_username(username):
+        if username == "member":
             if pub == self._context.identity.pub:
                 # The check for cloned hosts uses this count to notice that the node has connected to itself.
                 self.own_calls += 1
             member = self._swim.members.get(node_id(pub))
-            if member is not None and not self._member_proofs.accepts(username, member):
-                # Refused like an unknown node. A member that missed this node's upgrade then asks for the new record.
-                member = None
             return self._member_login("member", member, pub, key_line)
         # A node in the gossip pool between meshes.
         if username == "backbone":
@@ -178,7 +174,8 @@ class LinkAuth:
                 self._unknown_nodes.clear()
             self._unknown_nodes[key_fingerprint] = node_id(pub)
             return None
-        return Login(kind, member.id, pub, key_fingerprint, None, key_line)
+        needs_proof = kind == "member" and supports(member.record, PROVEN_LOGINS)
+        return Login(kind, member.id, pub, key_fingerprint, None, key_line, proves_mesh_key=needs_proof)
 
     def on_link(self, link: Link) -> None:
         """Handles a newly authenticated SSH connection.
@@ -186,7 +183,11 @@ class LinkAuth:
         A member's connection is kept for this node's own calls to that member. A connection from an operator, a local
         command or another mesh is monitored, and closed if its key is revoked.
         """
-        if link.login.kind == "member":
+        if link.login.kind == "member" and link.login.node not in self._swim.members:
+            # A client can delay its link until a lock-out has passed.
+            logger.debug("closing the link of a node that was removed after its login")
+            link.abort()
+        elif link.login.kind == "member":
             self._connections.add_link(link)
         elif link.login.kind == "backbone":
             self._federation.backbone.add_link(link)
@@ -242,9 +243,13 @@ class LinkAuth:
 
     def on_refused(self, code: str, addr: Addr, key_fingerprint: str | None) -> None:
         """Reports a refused connection, unless the refusal is routine. The listener itself counts all refusals."""
+        if code == MISSING_PROOF:
+            # A member that missed this node's upgrade sends no proof. After the refusal, it asks for the new record.
+            self.routine_refusals[code] += 1
+            return
         node = self._unknown_nodes.get(key_fingerprint or "")
         mesh_key = self._unlisted_meshes.get(key_fingerprint or "")
-        if node is not None:
+        if node is not None and code != WRONG_PROOF:
             is_known = partial(self._is_known_node, node)
         elif code == "closed_early":
             return

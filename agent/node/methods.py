@@ -74,6 +74,7 @@ def _peer_methods(handlers: NodeHandlers) -> dict[str, Handler]:
     return {
         **READS_SPEC.serve(build_support.reads_spec),
         **members.methods(),
+        **network.ssh_join.methods(),
         **network.paths.methods(),
         **network.federation.directory_server.methods(),
         **network.keys.methods(),

@@ -13,7 +13,6 @@ from agent.mesh.federation.name_conflict import NameConflicts
 from agent.mesh.federation.publisher_routes import PublisherRoutes
 from agent.mesh.network.advertise import AdvertisedAddrs
 from agent.mesh.network.connections import ConnectionPool, usable_addrs
-from agent.mesh.network.member_login import MemberLogin
 from agent.mesh.network.nat_watch import NatWatch
 from agent.mesh.network.reachability import PathChecks
 from agent.mesh.network.router import Router
@@ -28,7 +27,6 @@ class Network(msgspec.Struct, frozen=True):
     """The components through which a node reaches other nodes. No link is opened before gossip starts."""
 
     connections: ConnectionPool
-    member_login: MemberLogin
     keys: KeyRotation
     advertised: AdvertisedAddrs
     seeds: Seeds
@@ -47,10 +45,7 @@ def make_network(resources: NodeResources, gossip: Gossip, stack: ComponentStack
     swim = gossip.swim
     pool = gossip.pool
     # The logins need the mesh keys, and the rotation of those keys needs the connections.
-    member_login = MemberLogin(context.identity.pub, lambda: keys.secrets())
-    connections = ConnectionPool(
-        pool, context.identity, partial(usable_addrs, pool), member_login.username_for
-    )
+    connections = ConnectionPool(pool, context.identity, partial(usable_addrs, pool), lambda: keys.secrets())
     keys: KeyRotation = KeyRotation(
         resources.key_file,
         resources.kept_keys,
@@ -89,7 +84,6 @@ def make_network(resources: NodeResources, gossip: Gossip, stack: ComponentStack
     gossip.names.add_lookups(meshes.name_of, federation.inventory.last_name)
     return Network(
         connections,
-        member_login,
         keys,
         advertised,
         seeds,

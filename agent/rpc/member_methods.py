@@ -7,10 +7,8 @@ import time
 from agent.core.api.gossip import (
     BACKBONE_PUSH_PULL,
     GOSSIP,
-    KNOCK,
     PUSH_PULL,
     GossipMessage,
-    KnockRequest,
     PushPullRequest,
     PushPullResponse,
 )
@@ -41,7 +39,6 @@ class MemberMethods:
             **BY_RELAY.serve(self.by_relay),
             **BACKBONE_PUSH_PULL.serve(self.backbone_push_pull),
             **GOSSIP.serve(self.gossip),
-            **KNOCK.serve(self.knock),
         }
 
     async def push_pull(self, link: Link, request: PushPullRequest) -> PushPullResponse:
@@ -69,13 +66,6 @@ class MemberMethods:
         self._pool.swim.receive(request["body"], _sender(link), link.addr, time.monotonic())
         self._pool.flush()
         return {}
-
-    async def knock(self, link: Link, request: KnockRequest) -> GossipMessage:
-        """Responds to a gossip hello that a joining node sends over SSH instead of UDP."""
-        sender = int.from_bytes(request["node"], "big")
-        body = self._pool.swim.respond_to_ssh_hello(request["body"], sender, link.addr, time.monotonic())
-        self._pool.flush()
-        return {"body": body}
 
 
 def _sender(link: Link) -> int:

@@ -17,6 +17,7 @@ import asyncssh
 from discovery.errors import LocalError, QuarterdeckError, Refused, RemoteError, Unreachable
 from discovery.identity import Identity, node_id, raw_ed25519
 from discovery.links.frames import one_line
+from discovery.links.key_proof import BANNER_PREFIX, MEMBER_USERNAME, is_valid_proof, make_proof
 from discovery.links.limits import Limits, Login, LoginKind
 from discovery.links.link import Handler, Link
 from discovery.links.ssh_channel import (
@@ -52,9 +53,16 @@ _REFUSAL_CODES = frozenset({"revoked", "key_expired", "from_address", "principal
 
 
 class _HostKeyClient(asyncssh.SSHClient):
-    """Accepts only the expected host key, or any if none is expected, and stores the key that the host showed."""
+    """Accepts only the expected host key, or any if none is expected, and stores the key that the host showed.
 
-    def __init__(self, expect: bytes | None) -> None:
+    Also exchanges the proofs of `mesh_keys`. asyncssh has no public access to the session id and the username.
+    """
+
+    def __init__(self, expect: bytes | None, username: str, mesh_keys: Sequence[bytes]) -> None:
+        self._mesh_keys = mesh_keys
+        self.needs_proof = username == MEMBER_USERNAME and bool(mesh_keys)
+        self.has_proof = False
+        """True if the server has proven that it has one of the mesh keys."""
         self.expect = expect
         self.presented_key = b""
         self.lost: Exception | None = None
@@ -63,7 +71,19 @@ class _HostKeyClient(asyncssh.SSHClient):
         self.on_progress: Callable[[], None] = lambda: None
         """Called when a step towards the link is done."""
 
+    def connection_made(self, conn: asyncssh.SSHClientConnection) -> None:
+        self._conn = conn
+
+    def begin_auth(self, username: str) -> None:
+        if self.needs_proof:
+            proof = make_proof(self._mesh_keys, "client", self._conn._session_id)
+            self._conn._username = f"{username}:{proof}"
+
     def auth_banner_received(self, msg: str, lang: str) -> None:
+        if msg.startswith(BANNER_PREFIX):
+            proof = msg.removeprefix(BANNER_PREFIX)
+            self.has_proof = is_valid_proof(proof, self._mesh_keys, "server", self._conn._session_id)
+            return
         banner = _BANNER.match(msg)
         if banner is not None and banner[1] in _REFUSAL_CODES:
             self.refusal = Refused(banner[1], one_line(banner[2], 300))
@@ -155,23 +175,27 @@ async def dial(
     counters: Counter[str] | None = None,
     on_touch_needed: OnTouchNeeded = lambda key: None,
     timeout_per_step: bool = False,
+    mesh_keys: Sequence[bytes] = (),
 ) -> Link:
     """Opens an RPC connection over SSH to the node at `addr`, as `username` with the first accepted key.
 
     `expect_pub` is the node's 32-byte host key. None accepts any host key, which is then available in `link.login`.
     `methods` has the handlers for the peer's calls. `sock` is an already connected socket to use.
 
+    With `mesh_keys`, both ends of a member's login must prove one of these keys. For any other login,
+    `link.login.proves_mesh_key` says whether the server did.
+
     With `timeout_per_step`, the timeout restarts after the key exchange and after the login, so that a slow host that
     makes progress isn't dropped. It pauses while a hardware key waits for a touch, which `on_touch_needed` announces.
 
     Raises Unreachable on a timeout, RemoteError if the server isn't a Quarterdeck node, and Refused with these codes:
 
-    - `host_key`: the server's key isn't `expect_pub`.
+    - `host_key`: the server's key isn't `expect_pub`, or the server hasn't proven a mesh key.
     - `login`, or one of _REFUSAL_CODES: the server refused the client's keys.
     - `signing`: the client's key didn't sign.
     - `busy`: the server has too many connections.
     """
-    client = _HostKeyClient(expect_pub)
+    client = _HostKeyClient(expect_pub, username, mesh_keys)
     peer = addr_text(addr)
     keys: list[Key] = [to_asyncssh_key(identity)] if isinstance(identity, Identity) else list(identity)
     if not keys:
@@ -304,6 +328,9 @@ async def _open_link(
     limits: Limits,
     counters: Counter[str] | None,
 ) -> Link:
+    if client.needs_proof and not client.has_proof:
+        logger.debug("%s didn't prove a valid mesh key", addr_text(addr))
+        raise Refused("host_key", f"{addr_text(addr)} has the expected node's key, but no valid mesh key")
     pub = raw_ed25519(client.presented_key)
     assert pub is not None
     # The other end can call back over this link. A backbone member belongs to another mesh, so it must not get the
@@ -311,7 +338,13 @@ async def _open_link(
     is_backbone = conn.get_extra_info("username") == "backbone"
     kind: LoginKind = "backbone" if is_backbone else "member"
     login = Login(
-        kind, node_id(pub), pub, fingerprint(client.presented_key), None, key_line(client.presented_key)
+        kind,
+        node_id(pub),
+        pub,
+        fingerprint(client.presented_key),
+        None,
+        key_line(client.presented_key),
+        proves_mesh_key=client.has_proof,
     )
     session = ClientSession()
     chan: Any

@@ -6,8 +6,8 @@ closed after `login_timeout_s`; after twice that if it offered an accepted key; 
 to touch the key. It is counted under a stable code:
 
 `rate`: too many handshakes from one address; `flood`: too many connections without a login; `login_timeout`; `login`:
-no key was accepted; `too_many_keys`; `no_link`: logged in, but requested no link; `links_full`; `not_ssh`: another
-protocol, or broken SSH; `closed_early`: closed before the login.
+no key was accepted; `no_mesh_key` and `wrong_mesh_key`: see `key_proof`; `too_many_keys`; `no_link`: logged in, but
+requested no link; `links_full`; `not_ssh`: another protocol, or broken SSH; `closed_early`: closed before the login.
 
 Also counted: `accepted`, `links`, `sessions`, `accept_error`, `refused_request` (a shell, a forwarding …),
 `unknown_method`, `calls_full`, `handler_error`; and for disconnected links `frame_too_large`, `bad_frame`, `overrun`.
@@ -20,7 +20,7 @@ import logging
 import socket
 import time
 from collections import Counter
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from typing import Any
 
 import asyncssh
@@ -30,6 +30,7 @@ from discovery.error_log import log_error, log_gathered_errors
 from discovery.errors import Refused
 from discovery.identity import Identity
 from discovery.ip_mapping import unmap_ipv4
+from discovery.links import key_proof
 from discovery.links.limits import HandshakeBuckets, Limits, Login, address_key
 from discovery.links.link import Handler, Link, let_sockets_close
 from discovery.links.socket_pair import link_over_socket
@@ -93,7 +94,10 @@ class Listener:
         receive: StartSessionHandler | None = None,
         limits: Limits | None = None,
         scale_timeout: Callable[[float], float] = lambda seconds: seconds,
+        mesh_keys: Callable[[], Sequence[bytes]] = tuple,
     ) -> None:
+        self.mesh_keys = mesh_keys
+        """Returns the valid mesh keys, for the proofs in a login."""
         self.limits = limits or Limits()
         self.scale_timeout = scale_timeout
         """Scales the login timeout, to allow more time while this host is overloaded."""
@@ -327,6 +331,7 @@ class _LoginConnection(asyncssh.SSHServerConnection):
         self.offers = 0
         self._was_denied = False
         """True if the client's last key or signature was rejected."""
+        self._denial_code = "login"
         self.offered_fingerprint: str | None = None
         self.waits_for_touch = False
         """True if the login holds a slot in which it waits for the user to touch a hardware key."""
@@ -357,6 +362,7 @@ class _LoginConnection(asyncssh.SSHServerConnection):
         """
         self.offers += 1
         self._was_denied = True
+        username, proof = key_proof.split_username(username)
         if self.offers > self.listener.limits.max_offers:
             self.close_with_code("too_many_keys")
             return False
@@ -385,9 +391,25 @@ class _LoginConnection(asyncssh.SSHServerConnection):
             return False
         if not _user_present(login, key_data, signature):
             return False
+        if not self._exchange_key_proofs(login, proof):
+            return False
         self.login = login
         self.username = username
         self._was_denied = False
+        return True
+
+    def _exchange_key_proofs(self, login: Login, client_proof: str) -> bool:
+        """Returns False if the login needs a proof of the mesh key, and lacks one. Otherwise sends this node's proof."""
+        if login.kind not in ("member", "knock"):
+            return True
+        mesh_keys = self.listener.mesh_keys()
+        is_proven = key_proof.is_valid_proof(client_proof, mesh_keys, "client", self._session_id)
+        if login.proves_mesh_key and not is_proven:
+            self._denial_code = key_proof.WRONG_PROOF if client_proof else key_proof.MISSING_PROOF
+            return False
+        self.send_auth_banner(
+            key_proof.BANNER_PREFIX + key_proof.make_proof(mesh_keys, "server", self._session_id)
+        )
         return True
 
     async def create_agent_listener(self, chantype: bytes) -> bool:
@@ -471,7 +493,7 @@ class _LoginConnection(asyncssh.SSHServerConnection):
         """
         if not self._close_code:
             if self._was_denied:
-                self._close_code = "login"
+                self._close_code = self._denial_code
             elif isinstance(exc, _BROKEN_SSH):
                 self._close_code = "not_ssh"
             else:

@@ -17,7 +17,6 @@ from agent.core.api.nodes import HELLO
 from agent.core.lists.nodes import decode_node
 from agent.mesh.admission.bootstrap import add_operator, create_mesh, join_mesh
 from agent.mesh.admission.keyring import KeyFile
-from agent.mesh.network.member_login import proven_username
 from agent.process.event_log import wall_ms
 from agent.process.home import Home, make_identity, read_identity
 from agent.process.home.own_keys import key_fingerprint, public_file
@@ -212,27 +211,27 @@ def role_at(agent: Agent, key: Path, user: str = "op") -> str | None:
     """Logs in to an agent with a private key. Returns the role, or `user` for a login that has no role. Returns None if
     the agent refuses the key. A member's login is tried with and without the mesh keys of the key's machine."""
 
-    async def log_in(username: str) -> str:
+    async def log_in(mesh_keys: list[bytes]) -> str:
         addr = agent.fleet.entry(agent).host_port
         identity = read_identity(key, "key")
-        link = await dial(addr, identity=identity, username=username, expect_pub=None, timeout_s=60)
+        link = await dial(
+            addr, identity=identity, username=user, expect_pub=None, mesh_keys=mesh_keys, timeout_s=60
+        )
         try:
             return str((await link.call(HELLO, Empty(), 60)).get("role")) if user == "op" else user
         finally:
             await link.close()
 
-    for username in (user, member_username(key, agent)) if user == "member" else (user,):
+    for mesh_keys in ([], mesh_keys_beside(key, agent.mesh)) if user == "member" else ([],):
         with suppress(Refused):
-            return asyncio.run(log_in(username))
+            return asyncio.run(log_in(mesh_keys))
     return None
 
 
-def member_username(node_key: Path, server: Agent) -> str:
-    """Returns the username with which the node of this key file logs in to an agent."""
+def mesh_keys_beside(node_key: Path, mesh: str) -> list[bytes]:
+    """Returns the mesh keys of the machine that has this node key."""
     home = Home.open(node_key.parents[3])
-    ring = KeyFile(home.mesh_key_file(server.mesh), server.mesh).read(wall_ms()).ring
-    server_pub = base64.b64decode(server.fleet.entry(server).pub)
-    return proven_username(ring.secrets(), read_identity(node_key, "node key").pub, server_pub)
+    return KeyFile(home.mesh_key_file(mesh), mesh).read(wall_ms()).ring.secrets()
 
 
 def wait_for_role(agents: list[Agent], key: Path, role: str | None) -> None:

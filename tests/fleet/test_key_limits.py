@@ -24,7 +24,7 @@ from discovery.identity import Identity
 from discovery.links import Link, SocketStream, dial, splice
 from tests.agent.core.test_rights import METHODS, table_in
 from tests.fleet.harness import BIN, Fleet, closed_port
-from tests.fleet.machines import member_username
+from tests.fleet.machines import mesh_keys_beside
 from tests.raw_rpc import raw, raw_stream, raw_tunnel
 from tests.waiting import DEFAULT_WAIT_S, wait_until
 from tui.client.client import Client
@@ -84,11 +84,17 @@ def key_of(fleet: Fleet, holder: str) -> Identity:
 
 
 async def log_in(
-    fleet: Fleet, host: str, key: Identity, username: str, sock: socket.socket | None = None
+    fleet: Fleet, host: str, key: Identity, username: str, sock: socket.socket | None = None, mesh_keys=()
 ) -> Link:
     addr = fleet.entry(fleet.agents[host]).host_port
     return await dial(
-        addr, identity=key, username=username, expect_pub=None, sock=sock, timeout_s=DEFAULT_WAIT_S
+        addr,
+        identity=key,
+        username=username,
+        expect_pub=None,
+        sock=sock,
+        timeout_s=DEFAULT_WAIT_S,
+        mesh_keys=mesh_keys,
     )
 
 
@@ -104,17 +110,18 @@ def test_unknown_key_cannot_log_in(mesh: Fleet, username: str) -> None:
 
 def test_node_key_cannot_log_in_without_the_mesh_key(mesh: Fleet) -> None:
     key = key_of(mesh, "node key")
-    for_this_host = member_username(node_key_file(mesh), mesh.agents["observe"])
-    for_another_host = member_username(node_key_file(mesh), mesh.agents["operate"])
+    valid_keys = mesh_keys_beside(node_key_file(mesh), "alpha")
 
     async def run() -> None:
-        await (await log_in(mesh, "observe", key, for_this_host)).close()
-        for username in ("member", "member:", for_another_host):
+        await (await log_in(mesh, "observe", key, "member", mesh_keys=valid_keys)).close()
+        for mesh_keys in ([], [bytes(32)]):
             with pytest.raises(Refused) as refused:
-                await log_in(mesh, "observe", key, username)
+                await log_in(mesh, "observe", key, "member", mesh_keys=mesh_keys)
             assert refused.value.code == "login"
 
     asyncio.run(run())
+    mesh.agents["observe"].wait("login.refused", reason="wrong_mesh_key")
+    assert not mesh.agents["observe"].of("login.refused", reason="no_mesh_key")
 
 
 def test_mesh_key_cannot_log_in_as_a_node(mesh: Fleet) -> None:
@@ -219,10 +226,10 @@ BLOCKED = [
 def test_max_role_blocks_a_node_that_calls_the_host_directly(mesh: Fleet, method: str, max_role: str) -> None:
     """The caller uses the key of the host `admin`, as root there could, and so bypasses the checks of its agent."""
     key = key_of(mesh, "node key")
-    username = member_username(node_key_file(mesh), mesh.agents[max_role])
+    mesh_keys = mesh_keys_beside(node_key_file(mesh), "alpha")
 
     async def call() -> None:
-        link = await log_in(mesh, max_role, key, username)
+        link = await log_in(mesh, max_role, key, "member", mesh_keys=mesh_keys)
         try:
             if method == "connect":
                 await link.tunnel(raw_tunnel(method), {}, DEFAULT_WAIT_S)

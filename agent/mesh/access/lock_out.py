@@ -7,7 +7,7 @@ signed commands:
 2. `finish_lock_out` replaces the mesh key, once every remaining host has confirmed the first step.
 
 A host admits other nodes again when its old keys have retired. Only a node with the new key can then introduce itself. A
-stolen node is never admitted again, because the thief can pose as that node at its address, and to older agents.
+stolen node is never admitted again, because the thief can pose as that node to `qd` and to older agents.
 """
 
 from __future__ import annotations

@@ -161,6 +161,10 @@ class KeyRotation:
         """
         return pack_ring(self._stored_form(), self._require_identity().sign, wall_ms())
 
+    def unpack(self, data: bytes) -> StoredRing:
+        """Decodes and verifies another node's `packed_ring`. Raises RemoteError or Refused if the ring is invalid."""
+        return unpack_ring(data, self._ring.mesh, self._require_identity().pub, verify, wall_ms())
+
     def _require_identity(self) -> Identity:
         try:
             return self._identity()
@@ -464,7 +468,7 @@ class KeyRotation:
         While a new key is still being distributed, this waits for the write to disk, so that the node never confirms a
         key that a restart would lose.
         """
-        keys = unpack_ring(data, self._ring.mesh, self._require_identity().pub, verify, wall_ms())
+        keys = self.unpack(data)
         if keys.ring.order <= self._ring.order:
             return
         if keys.ring.spreading:

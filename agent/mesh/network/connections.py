@@ -12,7 +12,7 @@ import contextlib
 import logging
 import random
 import time
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from functools import partial
 from typing import Any, Protocol
 
@@ -26,6 +26,7 @@ from discovery.error_log import log_and_ignore, log_gathered_errors
 from discovery.errors import QuarterdeckError, Refused
 from discovery.gossip_pool import GossipPool
 from discovery.identity import Identity
+from discovery.levels import PROVEN_LOGINS, supports
 from discovery.links import Handler, Link
 from discovery.member import Addr, Member
 from discovery.rpc import Method, Request, Response
@@ -90,7 +91,7 @@ class ConnectionPool:
     """Opens, reuses and closes the SSH links to the members of one gossip pool.
 
     `usable_addrs(member)` returns the addresses at which this node may dial a member, best first.
-    `username_for(member)` returns the username for logging in to a member.
+    `mesh_keys()` returns the keys that both ends of a link must prove.
     """
 
     def __init__(
@@ -98,7 +99,8 @@ class ConnectionPool:
         pool: GossipPool,
         identity: Identity,
         usable_addrs: Callable[[Member], list[Addr]],
-        username_for: Callable[[Member], str],
+        mesh_keys: Callable[[], Sequence[bytes]],
+        username: str = "member",
     ) -> None:
         self._pool = pool
         pool.link_messages.subscribe(self._send_over_link)
@@ -106,7 +108,8 @@ class ConnectionPool:
         self.methods: Mapping[str, Handler] = {}
         """Methods that members may call over these links."""
         self.usable_addrs = usable_addrs
-        self.username_for = username_for
+        self._mesh_keys = mesh_keys
+        self._username = username
         self.notes: Mapping[NoteName, SyncNotes] = {}
         """The components whose state is compared in each push/pull, by their key in the message."""
         self.push_pull_done: Topic[[]] = Topic()
@@ -140,9 +143,16 @@ class ConnectionPool:
 
     def for_pool(self, pool: GossipPool, username: str) -> ConnectionPool:
         """Returns a new ConnectionPool for another gossip pool, such as the backbone. Its links log in as `username`."""
-        connections = ConnectionPool(pool, self._identity, self.usable_addrs, lambda member: username)
+        connections = ConnectionPool(pool, self._identity, self.usable_addrs, lambda: (), username)
         connections.serve(self.methods, {})
         return connections
+
+    def keys_to_prove(self, member: Member) -> Sequence[bytes]:
+        """Returns the mesh keys for a login to a member, or no keys if that member is too old for proofs.
+
+        The member's version comes from its gossip record, which can't be replaced without the mesh key.
+        """
+        return self._mesh_keys() if supports(member.record, PROVEN_LOGINS) else ()
 
     def scale_timeout(self, seconds: float) -> float:
         """Scales a timeout or delay by how slowly all members currently respond.
@@ -362,7 +372,8 @@ class ConnectionPool:
                 self.usable_addrs(member),
                 node_name=member.record.name,
                 identity=self._identity,
-                username=self.username_for(member),
+                username=self._username,
+                mesh_keys=self.keys_to_prove(member),
                 expect_pub=member.record.pub,
                 methods=self.methods,
                 timeout_s=self.scale_timeout(DIAL_TIMEOUT_S),

@@ -103,7 +103,7 @@ class DirectDialer:
     def credentials(self, target: Member) -> tuple[Identity, str]:
         """Returns the (key, username) for logging in to the target. Raises Refused `login` if that key is missing."""
         if target.record.mesh == self._mesh:
-            return self._identity, self._connections.username_for(target)
+            return self._identity, "member"
         identity = self._mesh_identity
         if identity is None:
             raise Refused("login", f"this node has no key of {self._mesh} to log in to {target.record.mesh}")

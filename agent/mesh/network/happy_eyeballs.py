@@ -86,6 +86,7 @@ async def dial_any(
     expect_pub: bytes,
     methods: Mapping[str, Handler],
     timeout_s: float,
+    mesh_keys: Sequence[bytes] = (),
 ) -> tuple[Link, Addr]:
     """Dials a node at several addresses, and returns (link, address) for the first that works.
 
@@ -102,6 +103,7 @@ async def dial_any(
             methods=methods,
             timeout_s=timeout_s,
             timeout_per_step=True,
+            mesh_keys=mesh_keys,
         )
         return link, addr
 

@@ -155,6 +155,7 @@ class RelayDialer:
         Raises TargetRefused if the target refuses the login, and _WrongNode if a different node responds.
         """
         identity, username = self._direct.credentials(target)
+        is_member = target.record.mesh == self._mesh
         client_end, tunnel_end = socket.socketpair()
         self._tasks.spawn(splice(tunnel, SocketStream(tunnel_end)))
         try:
@@ -163,7 +164,8 @@ class RelayDialer:
                 identity=identity,
                 username=username,
                 expect_pub=target.record.pub,
-                methods=self._connections.methods if target.record.mesh == self._mesh else {},
+                methods=self._connections.methods if is_member else {},
+                mesh_keys=self._connections.keys_to_prove(target) if is_member else (),
                 timeout_s=HANDSHAKE_TIMEOUT_S,
                 sock=client_end,
             )

@@ -2,6 +2,9 @@
 
 The SSH login key is derived from the mesh key. Such a login can only introduce its node, which a datagram encrypted
 with the mesh key could do too.
+
+Any machine can respond at the dialled address, and a member is sent the mesh key. The response therefore counts only if
+the responder proves that it has the mesh key already.
 """
 
 from __future__ import annotations
@@ -12,16 +15,17 @@ import logging
 import time
 
 from agent.context.node_context import NodeContext
-from agent.core.api.gossip import KNOCK, KnockRequest
+from agent.core.api.gossip import KEYRING, KNOCK, GossipMessage, KeyringMessage, KnockRequest
 from agent.mesh.admission.key_rotation import KeyRotation
 from agent.process.tasks import Tasks
 from discovery.error_log import log_and_ignore
-from discovery.errors import QuarterdeckError
+from discovery.errors import QuarterdeckError, Refused
 from discovery.gossip_pool import GossipPool
 from discovery.identity import Identity
-from discovery.links import dial
+from discovery.levels import PROVEN_LOGINS, supports
+from discovery.links import Handler, Link, dial
 from discovery.links.ssh_channel import to_asyncssh_key as ssh_key
-from discovery.member import Addr
+from discovery.member import Addr, addr_text
 from discovery.swim import SshHello
 
 logger = logging.getLogger(__name__)
@@ -55,6 +59,19 @@ class SshJoin:
         """Returns True if this public key is derived from a mesh key that this node accepts."""
         return any(key.pub == pub for key in self._login_keys())
 
+    def methods(self) -> dict[str, Handler]:
+        return {**KNOCK.serve(self._serve_knock)}
+
+    async def _serve_knock(self, link: Link, request: KnockRequest) -> GossipMessage:
+        """Responds to a gossip hello that a joining node sends over SSH instead of UDP."""
+        # A thief could log in before a lock-out, and send the request afterwards.
+        if link.login.pub is None or not self.accepts_key(link.login.pub):
+            raise Refused("login", "the mesh key of this login has expired")
+        sender = int.from_bytes(request["node"], "big")
+        body = self._pool.swim.respond_to_ssh_hello(request["body"], sender, link.addr, time.monotonic())
+        self._pool.flush()
+        return {"body": body}
+
     def _start(self, effect: SshHello) -> None:
         if effect.addr not in self._in_progress and len(self._in_progress) < CONCURRENT_MAX:
             self._in_progress.add(effect.addr)
@@ -63,6 +80,7 @@ class SshJoin:
 
     async def _introduce(self, effect: SshHello) -> None:
         request = KnockRequest(node=self._context.id.to_bytes(8, "big"), body=effect.body)
+        mesh_keys = self._ring.secrets()
         with log_and_ignore(logger, "joining over SSH", QuarterdeckError, TimeoutError):
             async with asyncio.timeout(TIMEOUT_S):
                 link = await dial(
@@ -70,6 +88,7 @@ class SshJoin:
                     identity=[ssh_key(key) for key in self._login_keys()],
                     username="knock",
                     expect_pub=None,
+                    mesh_keys=mesh_keys,
                 )
                 try:
                     response = await link.call(KNOCK, request, TIMEOUT_S)
@@ -78,6 +97,47 @@ class SshJoin:
             body = response.get("body")
             if not isinstance(body, bytes):
                 return
+            if not await self._is_trusted(link):
+                logger.debug("ignoring %s, which didn't prove a valid mesh key", addr_text(effect.addr))
+                return
+            if not set(mesh_keys).issubset(self._ring.secrets()):
+                logger.debug("ignoring %s, because a mesh key has just expired", addr_text(effect.addr))
+                return
+            logger.debug("joining through %s over SSH", addr_text(effect.addr))
             assert link.login.node is not None
             self._pool.swim.merge_ssh_hello_response(body, link.login.node, effect.addr, time.monotonic())
             self._pool.flush()
+
+    async def _is_trusted(self, link: Link) -> bool:
+        """Returns True if the machine that responded on this link may be a member."""
+        login = link.login
+        if login.proves_mesh_key:
+            return True
+        assert login.node is not None
+        member = self._pool.swim.members.get(login.node)
+        if (
+            member is not None
+            and member.record.pub == login.pub
+            and not supports(member.record, PROVEN_LOGINS)
+        ):
+            return True  # as in every login, the node key identifies an older member
+        return await self._shows_mesh_key(link.addr, login.pub)
+
+    async def _shows_mesh_key(self, addr: Addr, host_key: bytes | None) -> bool:
+        """Returns True if the node at `addr` sends a key ring with a valid mesh key.
+
+        Agents before 0.7.0 make no proofs, but send their key ring to any member that asks. This link serves no
+        methods, so the other end can request nothing.
+        """
+        link = await dial(
+            addr, identity=self._context.identity, username="member", expect_pub=host_key, timeout_s=TIMEOUT_S
+        )
+        try:
+            response = await link.call(KEYRING, KeyringMessage(note=None, ring=None), TIMEOUT_S)
+        finally:
+            await link.close()
+        packed = response.get("ring")
+        if not isinstance(packed, bytes):
+            return False
+        their_keys = self._ring.unpack(packed).ring.secrets()
+        return not set(their_keys).isdisjoint(self._ring.secrets())

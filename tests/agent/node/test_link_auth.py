@@ -18,7 +18,6 @@ from agent.core.ops.operators_file import Operators
 from agent.core.rights import ANYBODY, FORWARDERS, JOIN, KNOCK, READERS
 from agent.mesh.access.authority import Authority
 from agent.mesh.admission.key_replacement import replace_client_key
-from agent.mesh.network.member_login import MemberLogin
 from agent.mesh.network.ssh_join import SshJoin, derive_login_key
 from agent.node.link_auth import LinkAuth
 from agent.process.home import Home, write_private
@@ -30,7 +29,7 @@ from discovery.links.listener import _user_present
 from discovery.sshkey import blob_of, fingerprint, strings
 from discovery.topic import Topic
 from tests.agent.core.ops.operator_keys import SK_KEY
-from tests.discovery.links.loopback_links import listening
+from tests.discovery.links.loopback_links import linked, listening
 from tests.raw_rpc import raw, raw_stream
 from tests.refusals import refusal_code
 from tests.waiting import async_wait_until
@@ -66,7 +65,6 @@ class World:
             federation=SimpleNamespace(knows=self.known.__contains__, authorized_meshes=meshes),  # type: ignore[arg-type]
             authority=Authority(Operators(self.home.operators_file), self._now),
             invitations=nobody,
-            member_login=MemberLogin(KEY.pub, ring.secrets),
             ssh_join=SshJoin(me, nobody, ring, Tasks("links")),
         )
 
@@ -290,3 +288,19 @@ def test_login_carries_the_limits_of_its_line_and_append_gets_no_console(world: 
     login = world.logins.authorise(SK_KEY, "op", PEER)
     assert (login.need_verified, login.without) == (True, {"pty"})
     assert refusal_code(world.logins.start_ssh_session, SimpleNamespace(login=login)) == "role"
+
+
+@pytest.mark.parametrize(("level", "needs_proof"), [(6, False), (7, True)])
+def test_only_an_older_member_logs_in_without_the_mesh_key(world: World, level, needs_proof) -> None:
+    record = SimpleNamespace(pub=KEY.pub, level=level, back_within_s=None, fresh=None)
+    world.members[KEY_ID] = SimpleNamespace(id=KEY_ID, record=record)
+    assert world.logins.authorise(KEY.pub_openssh(), "member", PEER).proves_mesh_key == needs_proof
+
+
+def test_link_of_a_member_that_was_removed_after_its_login_is_closed(world: World) -> None:
+    async def run() -> None:
+        async with linked() as (dialled, accepted, _):
+            world.logins.on_link(accepted)
+            await asyncio.wait_for(dialled.wait_closed(), 60)
+
+    asyncio.run(run())

@@ -7,7 +7,7 @@ import base64
 import contextlib
 import itertools
 import socket
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from typing import Any
 
 from discovery.identity import Identity, node_id, raw_ed25519
@@ -62,6 +62,7 @@ async def listening(
     on_link: Callable[[Link], None] | None = None,
     on_refused: Callable[[str, Addr, str | None], None] | None = None,
     receive: StartSessionHandler | None = None,
+    mesh_keys: Sequence[bytes] = (),
 ) -> AsyncIterator[tuple[Listener, Addr]]:
     sock = bound()
     addr = sock.getsockname()
@@ -75,6 +76,7 @@ async def listening(
         receive=receive,
         limits=limits,
     )
+    listener.mesh_keys = lambda: mesh_keys
     try:
         yield listener, addr
     finally:

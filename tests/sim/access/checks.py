@@ -8,7 +8,6 @@ from agent.chain.replication.feed_server import ADMIN
 from agent.core.ops.message import NAMESPACE, build_op, new_ulid
 from agent.mesh.admission.invitations import decode_token
 from agent.mesh.admission.keyring import KeyFile
-from agent.mesh.network.member_login import proven_username
 from agent.process.event_log import wall_ms
 from discovery import sshsig
 from discovery.errors import Refused
@@ -90,9 +89,11 @@ class Checks:
             )
 
     def _check_member_logins(self, node: Node) -> None:
+        valid_keys = set(self._world.running[node].components.network.keys.secrets())
         for other, key in self._world.node_keys.items():
-            proven = proven_username(self._stored_mesh_keys(other), key.pub, self._world.node_keys[node].pub)
-            is_accepted = any(self._login(node, key, username) for username in ("member", proven))
+            login = self._login(node, key, "member")
+            has_mesh_key = not valid_keys.isdisjoint(self._stored_mesh_keys(other))
+            is_accepted = login is not None and (has_mesh_key or not login.proves_mesh_key)
             if other.is_locked_out or other.mesh is not node.mesh:
                 assert not is_accepted, f"{node} accepts {other} as a member"
             elif other.is_connected and other is not node:

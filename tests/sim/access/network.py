@@ -60,6 +60,7 @@ class Network:
         username: str,
         expect_pub: bytes | None,
         methods: Mapping[str, Handler] | None = None,
+        mesh_keys: Sequence[bytes] = (),
         **options: object,
     ) -> Link:
         """Does what `discovery.links.dial` does. The listener's real `authorise` decides on the login."""
@@ -72,11 +73,20 @@ class Network:
         if expect_pub not in (None, host_key.pub):
             raise Refused("host_key", f"{addr} has a different host key")
         login = listener.authorise(_offered_line(identity), username, OFFICE)
-        if login is None:
+        shares_mesh_key = not set(mesh_keys).isdisjoint(listener.mesh_keys())
+        if login is None or (login.proves_mesh_key and not shares_mesh_key):
             raise Refused("login", f"{addr} does not accept the key")
+        if username == "member" and mesh_keys and not shares_mesh_key:
+            raise Refused("host_key", f"{addr} has no valid mesh key")
         kind = "backbone" if username == "backbone" else "member"
         host = Login(
-            kind, host_key.id, host_key.pub, pub_fingerprint(host_key.pub), None, public_line(host_key.pub)
+            kind,
+            host_key.id,
+            host_key.pub,
+            pub_fingerprint(host_key.pub),
+            None,
+            public_line(host_key.pub),
+            proves_mesh_key=shares_mesh_key,
         )
         client_end, server_end = _Wire(), _Wire()
         client = Link(client_end, host, addr, methods or {}, Limits(), Counter(), dialled=True)

@@ -74,6 +74,7 @@ class NetworkNode:
         self.network, self.name, self.mesh, self.kind = network, name, mesh, kind
         self.identity = Identity.from_seed(name.encode().ljust(32, b"-"))
         self.mesh_identity = Identity.from_seed(b"mesh of " + mesh.encode().ljust(24, b"-"))
+        self.mesh_keys = [mesh.encode()]
         self.gossip = Gossip()
         self.listed = {"alpha", "beta", "gamma"}
         self.strangers: set[str] = set()
@@ -92,7 +93,7 @@ class NetworkNode:
         methods["by_relay"] = self.by_relay
         self.methods = methods
         self.contacts = ConnectionPool(
-            cast("GossipPool", self.gossip), self.identity, self.usable_addrs, lambda member: "member"
+            cast("GossipPool", self.gossip), self.identity, self.usable_addrs, lambda: self.mesh_keys
         )
         self.contacts.serve(methods, {})
         self.backbone = self.contacts.for_pool(cast("GossipPool", Gossip()), "backbone")
@@ -118,6 +119,7 @@ class NetworkNode:
             methods=self.methods,
             on_link=self.add_link,
         )
+        self.listener.mesh_keys = lambda: self.mesh_keys
         self.network.stations[self.name] = self
         for station in self.network.stations.values():
             for other in self.network.stations.values():

@@ -215,6 +215,19 @@ def test_gateway_connecting_to_wrong_node_is_refused_by_key() -> None:
     asyncio.run(run())
 
 
+@pytest.mark.parametrize("is_relayed", [False, True])
+def test_target_without_the_mesh_key_is_refused(is_relayed: bool) -> None:
+    async def run() -> None:
+        async with network("alpha-node", "alpha-gateway", "alpha-far") as (w, caller, _, target):
+            if is_relayed:
+                w.part(("alpha-node", "alpha-far"))
+            target.mesh_keys = [b"expired"]
+            with pytest.raises(Refused, match="no valid mesh key"):
+                await answer_of(caller, target)
+
+    asyncio.run(run())
+
+
 def test_call_without_any_route_reports_attempts() -> None:
     async def run() -> None:
         async with network("alpha-node", "alpha-gateway", "alpha-far") as (w, caller, gateway, target):

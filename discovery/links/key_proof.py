@@ -1,0 +1,51 @@
+"""Makes and verifies proofs that the two ends of an SSH connection share a mesh key.
+
+A node key alone must not admit its holder. After a theft, the owner may restore a backup and rejoin with the node key
+that the thief has too. Only the mesh key, which a lock-out replaces, distinguishes the two machines.
+
+The client sends its proof in the username, as `member:PROOF`. The server sends its proof in a banner, after the login.
+A proof has one MAC for each of the sender's mesh keys, because the two nodes may be in different stages of a key
+rotation. Each MAC covers the SSH session id and the sender's side, so it can't be replayed, forwarded or reflected.
+"""
+
+from __future__ import annotations
+
+import hmac
+from collections.abc import Sequence
+from typing import Literal
+
+Side = Literal["client", "server"]
+
+MEMBER_USERNAME = "member"
+BANNER_PREFIX = "mesh-key-proof: "
+MISSING_PROOF = "no_mesh_key"
+"""Code of a login that was refused because it had no proof."""
+WRONG_PROOF = "wrong_mesh_key"
+"""Code of a login that was refused because its proof matched no valid mesh key."""
+
+_CONTEXT = b"quarterdeck/mesh-key-proof/1\0"
+_MAC_BYTES = 16
+
+
+def make_proof(mesh_keys: Sequence[bytes], side: Side, session_id: bytes) -> str:
+    """Returns the text with which one side of an SSH session proves that it has these keys."""
+    return ",".join(_mac(key, side, session_id) for key in mesh_keys)
+
+
+def is_valid_proof(proof: str, mesh_keys: Sequence[bytes], side: Side, session_id: bytes) -> bool:
+    """Returns True if `proof` shows that this side of the SSH session has at least one of the keys."""
+    offered = proof.encode().split(b",")
+    expected = [_mac(key, side, session_id).encode() for key in mesh_keys]
+    return any(hmac.compare_digest(theirs, ours) for theirs in offered for ours in expected)
+
+
+def split_username(username: str) -> tuple[str, str]:
+    """Returns (name, proof) of an SSH username. Only a member's username can have a proof."""
+    name, _, proof = username.partition(":")
+    if name == MEMBER_USERNAME:
+        return name, proof
+    return username, ""
+
+
+def _mac(mesh_key: bytes, side: Side, session_id: bytes) -> str:
+    return hmac.digest(mesh_key, _CONTEXT + side.encode() + session_id, "sha256")[:_MAC_BYTES].hex()
