@@ -12,7 +12,6 @@ from pathlib import Path
 from agent.core.settings.option_parsers import host_port
 from agent.process.home import Home, RunEntry
 from discovery.errors import LocalError, QuarterdeckError, Refused, Unreachable
-from discovery.identity import id_text, node_id
 from discovery.member import Addr
 from tui.client.attach_meshes import as_multi_mesh, attach_configured, switch_to_mesh, wait_for_meshes
 from tui.client.client import Client, PrintLine
@@ -268,12 +267,9 @@ async def _attach_resolved_node(
         advice = BEHIND_NAT if known_host.behind_nat else ""
         return await attach_any(home, [known_host], operator_key, advice=advice)
 
-    client = await attach_address(home, parse_address(home, row.addr), operator_key, print_line)
-    host_key = client.link.login.pub
-    if host_key is None or id_text(node_id(host_key)) != row.id:
-        await client.close()
-        raise Unreachable(f"{via}: another node responds at its address {row.addr}")
-    return client
+    return await attach_address(
+        home, parse_address(home, row.addr), operator_key, print_line, expect_id=row.id
+    )
 
 
 def _ambiguous(via: str, entries: Sequence[RunEntry]) -> Refused:

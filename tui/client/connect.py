@@ -13,7 +13,8 @@ from typing import Any
 
 from agent.core.api.nodes import HELLO
 from agent.process.home import Home, RunEntry, read_identity
-from discovery.errors import QuarterdeckError, Refused
+from discovery.errors import QuarterdeckError, Refused, Unreachable
+from discovery.identity import id_text
 from discovery.links import Link, dial
 from discovery.member import Addr, addr_text
 from discovery.rpc import Empty
@@ -56,10 +57,12 @@ async def attach_address(
     operator_key: Path | None = None,
     print_line: PrintLine = print,
     timeout_s: float = REMOTE_TIMEOUT_S,
+    expect_id: str | None = None,
 ) -> Client:
     """Connects to the agent at `addr` with an operator's key, and pins the agent's host key on first use.
 
-    Raises Refused `host_key`, before sending any request, if the agent's key differs from the pinned key.
+    Raises Refused `host_key`, before sending any request, if the agent's key differs from the pinned key. Raises
+    Unreachable, and pins nothing, if the agent isn't the node `expect_id`.
     """
     from tui.keys.signers import login_keys
 
@@ -74,6 +77,10 @@ async def attach_address(
             raise
         raise Refused("host_key", changed_key_message(addr, pinned, error.sentence, pins.path)) from error
 
+    if expect_id is not None and not reaches_node(client.link, expect_id):
+        await client.close()
+        raise Unreachable(f"{addr_text(addr)}: another node responds there")
+
     host_key = client.link.login.pub
     if pinned is None and host_key is not None:
         pins.add(addr, host_key)
@@ -81,6 +88,11 @@ async def attach_address(
             f"{addr_text(addr)}: first connection; its host key {pub_fingerprint(host_key)} is stored in {pins.path}"
         )
     return client
+
+
+def reaches_node(link: Link, node: str) -> bool:
+    """Returns True if the link's host key belongs to the node with this id. The id in `hello` is only a claim."""
+    return link.login.node is not None and id_text(link.login.node) == node
 
 
 async def _open(

@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import logging
 from collections.abc import AsyncGenerator, Callable
 from pathlib import Path
+from typing import NamedTuple
 
 from agent.core.settings.config import resolve
 from agent.core.settings.options import AGENT_OPTIONS
@@ -32,6 +34,14 @@ LAN_TIMEOUT_S = 1.0
 """Time to wait for mDNS responses."""
 PINNED_TRIED = 32
 """Maximum number of previously contacted agents to try, starting with the most recent."""
+
+
+class Announcement(NamedTuple):
+    """An unverified claim from mDNS."""
+
+    mesh: str
+    node: str
+    addr: Addr
 
 
 async def attach_nearby(
@@ -117,56 +127,74 @@ async def _attach_pinned_or_announced(
         return None
 
     with log_and_ignore(logger, "connecting to a pinned agent", QuarterdeckError):
-        return await attach_any(home, pinned_hosts(home), operator_key, wanted)
+        return await attach_any(home, await _pinned_candidates(home, wanted), operator_key, wanted)
 
     if is_mdns_off(home):
         logger.debug("no pinned agent is usable, and mDNS is off")
         return None
     logger.debug("no pinned agent is usable; browsing mDNS")
-    unlisted = {host.id for host in KnownHosts(home).all() if not host.listed}
     async with contextlib.aclosing(_browse_mdns(wanted)) as announcements:
-        async for node, addr in announcements:
-            if node in unlisted:
-                continue
-            client = await _try_announced(home, addr, node, wanted, operator_key, print_line)
+        async for announcement in announcements:
+            client = await _try_announced(home, announcement, operator_key, print_line)
             if client is not None:
                 return client
     return None
 
 
-async def _try_announced(
-    home: Home, addr: Addr, node: str, wanted: set[str], operator_key: Path | None, print_line: PrintLine
-) -> Client | None:
-    """Connects to an address from mDNS.
+async def _pinned_candidates(home: Home, wanted: set[str]) -> list[KnownHost]:
+    """Returns the pinned agents that may respond for the `wanted` meshes.
 
-    Returns None unless the agent there has the id `node` and belongs to a `wanted` mesh.
+    A pinned agent may belong to someone else's mesh. It can replace a mesh's known hosts only if it has the mesh key.
     """
+    pinned = pinned_hosts(home)
+    known_meshes = [mesh for mesh in wanted if KnownHosts(home).of(mesh)]
+    if not pinned or not known_meshes:
+        return pinned
+    from tui.client.agent_trust import belongs_to_mesh
+
+    async def is_verified(host: KnownHost) -> bool:
+        assert host.addr is not None
+        return any([await belongs_to_mesh(home, mesh, host.id, host.addr) for mesh in wanted])
+
+    verified = await asyncio.gather(*map(is_verified, pinned))
+    return list(itertools.compress(pinned, verified))
+
+
+async def _try_announced(
+    home: Home, announcement: Announcement, operator_key: Path | None, print_line: PrintLine
+) -> Client | None:
+    """Connects to an address from mDNS. Returns None unless the announcement is verified to be true."""
+    from tui.client.agent_trust import belongs_to_mesh
+
+    mesh, node, addr = announcement
+    if not await belongs_to_mesh(home, mesh, node, addr):
+        logger.debug("announced agent %s: skipped, because it isn't verified as a member of its mesh", node)
+        return None
     try:
-        client = await attach_address(home, addr, operator_key, print_line, LOCAL_TIMEOUT_S)
+        client = await attach_address(home, addr, operator_key, print_line, LOCAL_TIMEOUT_S, expect_id=node)
     except QuarterdeckError as error:
         logger.debug("announced agent %s: skipped: %s", node, error)
         return None
-    is_wanted_mesh = not wanted or client.mesh in wanted
-    if not is_wanted_mesh or node != client.id:
-        logger.debug("announced agent %s: skipped, found %s of mesh %s there", node, client.id, client.mesh)
+    if client.mesh != mesh:
+        logger.debug("announced agent %s: skipped, because it responds for mesh %s", node, client.mesh)
         await client.close()
         return None
     return client
 
 
-async def _browse_mdns(wanted: set[str]) -> AsyncGenerator[tuple[str, Addr], None]:
-    """Browses mDNS for LAN_TIMEOUT_S, and yields (node id, address) for each agent of a `wanted` mesh.
+async def _browse_mdns(wanted: set[str]) -> AsyncGenerator[Announcement, None]:
+    """Browses mDNS for LAN_TIMEOUT_S, and yields each address of each agent of a `wanted` mesh.
 
     An empty set matches every mesh.
     """
     from discovery.mdns import Mdns
 
-    announced: asyncio.Queue[tuple[str, Addr]] = asyncio.Queue()
+    announced: asyncio.Queue[Announcement] = asyncio.Queue()
 
     def on_found(mesh: str, node: int, addrs: list[Addr]) -> None:
         if not wanted or mesh in wanted:
             for addr in addrs:
-                announced.put_nowait((id_text(node), addr))
+                announced.put_nowait(Announcement(mesh, id_text(node), addr))
 
     mdns = Mdns(mesh="", node=0, addrs=[], on_found=on_found, on_problem=lambda text: None)
     deadline = asyncio.get_running_loop().time() + LAN_TIMEOUT_S
