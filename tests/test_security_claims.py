@@ -60,6 +60,9 @@ CANNOT: dict[str, dict[str, list[str]]] = {
     },
     "No key": {
         "Log in": [KEYS + "test_unknown_key_cannot_log_in"],
+        "pose as a member": [
+            "fleet/test_impostors.py::test_server_at_a_seed_address_does_not_become_a_member"
+        ],
         "read traffic": [
             RELAYED_TRAFFIC,
             GOSSIP_TRAFFIC,

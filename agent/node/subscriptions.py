@@ -112,6 +112,9 @@ def _subscribe_to_network(components: Components) -> None:
     topics.lan_addrs_found.subscribe(
         tasks.of("federation").guard(network.federation.backbone.greet_lan_addrs)
     )
+    network.keys.expired.subscribe(
+        tasks.of("keys").guard(components.workload.access.lock_outs.disconnect_former_members)
+    )
     network.keys.replaced.subscribe(
         tasks.of("keys").retrying(components.workload.access.lock_outs.expel_all),
         tasks.of("seeds").retrying(network.seeds.greet_all),

@@ -11,21 +11,26 @@ import time
 
 import pytest
 
-from agent.core.api.gossip import KNOCK, KnockRequest
-from agent.mesh.network.ssh_join import derive_login_key
+from agent.core.api.gossip import GOSSIP, KEYRING, KNOCK, KnockRequest
+from agent.mesh.network.ssh_join import derive_login_key, dial_with_mesh_keys
 from agent.process.home import Home, read_identity, read_secret
 from discovery import wire
 from discovery.errors import QuarterdeckError
-from discovery.identity import Identity, node_id, openssh_pub, verify
+from discovery.identity import Identity, id_text, node_id, openssh_pub, verify
 from discovery.levels import LEVEL
 from discovery.lifecycle import State
 from discovery.links import Listener, Login, SocketStream, dial, splice
 from discovery.member import Record, addr_text
 from discovery.swim import Swim, SwimConfig
 from discovery.udp_mux import bind_pair
+from tests.fleet.harness import closed_port
 from tests.fleet.test_upgrade import released_agent
 from tests.stored.releases import code_of, releases_to_run
 from tests.waiting import DEFAULT_WAIT_S, async_wait_until
+from tui.client import nearby_agents
+from tui.client.any_host import HostsUnreachable
+from tui.keys.known_agents import KnownAgents
+from tui.keys.known_hosts import KnownHost, KnownHosts
 
 pytestmark = pytest.mark.fleet
 
@@ -52,6 +57,10 @@ class Impostor:
         body = wire.join([wire.encode(wire.Hello(0, local.signed))])
         return KnockRequest(node=local.id.to_bytes(8, "big"), body=body)
 
+    def leave_message(self):
+        self._swim.leave(time.monotonic())
+        return {"body": self._swim.encode_goodbye()}
+
     def authorise(self, key_line, username, peer):
         self.logins.append(username.partition(":")[0])
         pub = openssh_pub(key_line)
@@ -64,6 +73,9 @@ class Impostor:
         # An agent dials a loopback address only for a member on its own host.
         self._swim.update_self(now, host=self._swim.members[sender].record.host)
         return {"body": self._swim.respond_to_ssh_hello(request["body"], sender, link.addr, now)}
+
+    async def hello(self, link, request):
+        return {"mesh": "alpha", "name": "impostor", "id": id_text(self._swim.local.id), "level": LEVEL}
 
     async def gossip(self, link, request):
         self.received.append("gossip")
@@ -84,7 +96,7 @@ class Impostor:
 async def impostor_at(port, key, level=LEVEL):
     udp, tcp = bind_pair("127.0.0.1", port)
     impostor = Impostor(key, tcp.getsockname(), level)
-    methods = {name: getattr(impostor, name) for name in ("knock", "gossip", "push_pull", "keyring")}
+    methods = {name: getattr(impostor, name) for name in ("hello", "knock", "gossip", "push_pull", "keyring")}
     listener = await Listener.start(tcp, host_key=key, authorise=impostor.authorise, methods=methods)
     try:
         yield impostor
@@ -144,6 +156,73 @@ def test_join_link_that_outlives_its_mesh_key_introduces_no_node(fleet):
 
     asyncio.run(run())
     assert not agent.of("node.joined")
+
+
+def test_departed_node_gets_no_key_ring_and_loses_its_link_when_the_key_expires(fleet):
+    (agent,) = fleet.boot("a")
+    mesh_keys = [read_secret(Home.open(fleet.home).mesh_key_file("alpha"), "key")]
+    addr = fleet.entry(agent).host_port
+    key = Identity.generate()
+
+    async def run():
+        async with impostor_at(0, key) as node:
+            knock = await dial_with_mesh_keys(addr, "alpha", mesh_keys, DEFAULT_WAIT_S)
+            await knock.call(KNOCK, node.join_request(), DEFAULT_WAIT_S)
+            await knock.close()
+            link = await dial(
+                addr,
+                identity=key,
+                username="member",
+                expect_pub=None,
+                mesh_keys=mesh_keys,
+                timeout_s=DEFAULT_WAIT_S,
+            )
+            await link.call(GOSSIP, node.leave_message(), DEFAULT_WAIT_S)
+            await async_wait_until(lambda: agent.of("node.evicted"))
+            with pytest.raises(QuarterdeckError, match="not a member"):
+                await link.call(KEYRING, {"note": None, "ring": None}, DEFAULT_WAIT_S)
+            await asyncio.to_thread(fleet.qd, "rotate-key", "--retire", "1s", "--yes")
+            await asyncio.wait_for(link.wait_closed(), DEFAULT_WAIT_S)
+
+    asyncio.run(run())
+
+
+@pytest.mark.parametrize("source", ["announced", "announced as a known host", "pinned"])
+def test_command_does_not_fall_back_to_a_server_without_the_mesh_key(fleet, monkeypatch, source):
+    home = Home.open(fleet.home)
+    key = Identity.generate()
+    host_key = Identity.generate()
+    offline = KnownHost(
+        mesh="alpha",
+        name="web-1",
+        id=id_text(host_key.id),
+        pub=host_key.pub,
+        addr=("127.0.0.1", closed_port()),
+    )
+    KnownHosts(home).add(offline)
+    announcements = []
+
+    async def browse(wanted):
+        for announcement in announcements:
+            yield announcement
+
+    monkeypatch.setattr(nearby_agents, "is_mdns_off", lambda home: False)
+    monkeypatch.setattr(nearby_agents, "_browse_mdns", browse)
+
+    async def run():
+        async with impostor_at(0, key) as impostor:
+            if source == "pinned":
+                KnownAgents(home).add(impostor.addr, key.pub)
+            else:
+                node = id_text(key.id) if source == "announced" else offline.id
+                announcements.append(nearby_agents.Announcement("alpha", node, impostor.addr))
+            pins = KnownAgents(home).addresses()
+            with pytest.raises(HostsUnreachable):
+                await nearby_agents.attach_nearby(home, "alpha", None, print)
+            assert impostor.logins
+            assert KnownAgents(home).addresses() == pins
+
+    asyncio.run(run())
 
 
 @contextlib.asynccontextmanager

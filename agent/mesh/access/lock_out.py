@@ -68,6 +68,13 @@ class LockOutGuard:
         """
         self._expel(lambda node: True)
 
+    def disconnect_former_members(self) -> None:
+        """Closes the links of nodes that are no longer members. Called when a mesh key expires.
+
+        Such a node could otherwise rejoin over its open link, without a valid key.
+        """
+        self._router.abort_member_links(lambda node: node not in self._pool.swim.members)
+
     def active(self) -> LockOut | None:
         """Returns the lock-out of stolen machines that this node currently enforces, or None.
 
@@ -94,6 +101,8 @@ class LockOutGuard:
         This is checked on every RPC call, because a connection that was being opened during the expulsion can still
         complete its login.
         """
+        if not self.admits(node):
+            return True  # includes a node that left just before the lock-out
         return node in self._expelled and node not in self._pool.swim.members
 
     def _expel(self, is_selected: Callable[[int], bool]) -> None:

@@ -107,6 +107,9 @@ class KeyRotation:
         self._emit = emit
         self.replaced: Topic[[]] = Topic()
         """Published when this node, having missed a rotation, gets a ring that shares no key with its previous ring."""
+        self.expired: Topic[[]] = Topic()
+        """Published when this node stops accepting a key."""
+        self._ring = keys.ring
         self._pool: SealedPool | None = None
         self._member_rings: dict[int, RingOrder] = {}
         """The version of the ring that each member last reported, by node id."""
@@ -181,6 +184,7 @@ class KeyRotation:
         """Starts using a key ring on this node, without writing it to disk."""
         now = boottime_s()
         remaining = zip(keys.ring.old, keys.remaining_ms(wall_ms()), strict=True)
+        expired_keys = set(self._ring.secrets()) - set(keys.ring.secrets())
         self._ring = keys.ring
         self._adopted_at = now
         logger.debug("using key generation %s, with %s old keys", keys.ring.generation, len(keys.ring.old))
@@ -191,6 +195,8 @@ class KeyRotation:
             self._pool.rotate(self.keyring())
         self._timer_event.set()
         self._driver_event.set()
+        if expired_keys:
+            self.expired.publish()
 
     # --- rotation
 
@@ -409,7 +415,7 @@ class KeyRotation:
 
     async def _serve_keyring(self, link: Link, request: KeyringMessage) -> KeyringMessage:
         node = link.login.node
-        if node is None:
+        if node is None or node not in self._members():
             raise Refused("login", "not a member")
         return await self.respond(node, request)
 

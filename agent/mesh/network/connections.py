@@ -23,12 +23,12 @@ from agent.process.system.addresses import is_loopback
 from agent.process.tasks import PEER_ERRORS, Tasks
 from discovery.backoff import Backoff
 from discovery.error_log import log_and_ignore, log_gathered_errors
-from discovery.errors import QuarterdeckError, Refused
+from discovery.errors import QuarterdeckError, Refused, Unreachable
 from discovery.gossip_pool import GossipPool
 from discovery.identity import Identity
 from discovery.levels import PROVEN_LOGINS, supports
 from discovery.links import Handler, Link
-from discovery.member import Addr, Member
+from discovery.member import Addr, Member, addr_text
 from discovery.rpc import Method, Request, Response
 from discovery.swim import SendOverLink
 from discovery.topic import Topic
@@ -108,7 +108,7 @@ class ConnectionPool:
         self.methods: Mapping[str, Handler] = {}
         """Methods that members may call over these links."""
         self.usable_addrs = usable_addrs
-        self._mesh_keys = mesh_keys
+        self.mesh_keys = mesh_keys
         self._username = username
         self.notes: Mapping[NoteName, SyncNotes] = {}
         """The components whose state is compared in each push/pull, by their key in the message."""
@@ -152,7 +152,17 @@ class ConnectionPool:
 
         The member's version comes from its gossip record, which can't be replaced without the mesh key.
         """
-        return self._mesh_keys() if supports(member.record, PROVEN_LOGINS) else ()
+        return self.mesh_keys() if supports(member.record, PROVEN_LOGINS) else ()
+
+    def refuse_late_link(self, link: Link, keys_before_dial: Sequence[bytes]) -> None:
+        """Closes a new link and raises Unreachable if, during the dial, its node was removed and a mesh key expired.
+
+        A thief could otherwise delay the link until a lock-out has passed, and then rejoin over that link.
+        """
+        has_key_expired = not set(keys_before_dial).issubset(self.mesh_keys())
+        if has_key_expired and link.login.node not in self._pool.swim.members:
+            link.abort()
+            raise Unreachable(f"{addr_text(link.addr)}: no longer a member")
 
     def scale_timeout(self, seconds: float) -> float:
         """Scales a timeout or delay by how slowly all members currently respond.
@@ -367,6 +377,7 @@ class ConnectionPool:
                 log_gathered_errors(logger, "closing a connection", results)
 
     async def _dial(self, member: Member) -> Link:
+        keys_before_dial = self.mesh_keys()
         try:
             link, addr = await dial_any(
                 self.usable_addrs(member),
@@ -384,6 +395,7 @@ class ConnectionPool:
                 self._pool.swim.send_hello(member.id, time.monotonic())
                 self._pool.flush()
             raise
+        self.refuse_late_link(link, keys_before_dial)
         self._pool.swim.link_opened(member.id, addr, time.monotonic())
         self.add_link(link)
         return link

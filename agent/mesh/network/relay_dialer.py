@@ -66,6 +66,8 @@ class RelayDialer:
         self.links = OpenLinks()
         self.outgoing: set[Link] = set()
         """The links that this node has opened through a relay."""
+        self.to_members: set[Link] = set()
+        """The links in `links` that lead to nodes of this mesh."""
         self._dials_in_progress = 0
         self._keepalive_at = time.monotonic()
 
@@ -82,6 +84,7 @@ class RelayDialer:
         attempts = [partial(self._dial_through, relay, target, failures) for relay in relays]
         if not attempts:
             raise Unreachable("no relay")
+        keys_before_dial = self._connections.mesh_keys()
         await self._wait_for_slot()
         self._dials_in_progress += 1
         try:
@@ -95,6 +98,10 @@ class RelayDialer:
             raise most_useful_error(error.errors) from error
         finally:
             self._dials_in_progress -= 1
+        if target.record.mesh == self._mesh:
+            self._connections.refuse_late_link(link, keys_before_dial)
+            self.to_members.add(link)
+            link.on_close(lambda: self.to_members.discard(link))
         self.links.add(target.id, link)
         return link
 

@@ -236,11 +236,10 @@ class Router:
 
     def abort_member_links(self, is_selected: Callable[[int], bool]) -> None:
         """Closes the direct and relayed links to the selected nodes of this mesh."""
-        for links in self._all_links():
-            for link in links.all:
-                node = link.login.node
-                if link.login.kind == "member" and node is not None and is_selected(node):
-                    link.abort()
+        for link in [*self._connections.links.all, *self._relayed.to_members]:
+            node = link.login.node
+            if node is not None and is_selected(node):
+                link.abort()
 
     def close_idle(self) -> None:
         """Closes idle links, and sends keepalives on the relayed links that are in use. Call this every few seconds."""

@@ -13,20 +13,22 @@ import asyncio
 import hmac
 import logging
 import time
+from collections.abc import Mapping, Sequence
 
 from agent.context.node_context import NodeContext
 from agent.core.api.gossip import KEYRING, KNOCK, GossipMessage, KeyringMessage, KnockRequest
 from agent.mesh.admission.key_rotation import KeyRotation
 from agent.process.tasks import Tasks
+from discovery import wire
 from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError, Refused
 from discovery.gossip_pool import GossipPool
 from discovery.identity import Identity
 from discovery.levels import PROVEN_LOGINS, supports
-from discovery.links import Handler, Link, dial
+from discovery.links import Handler, Link, Login, dial
 from discovery.links.ssh_channel import to_asyncssh_key as ssh_key
-from discovery.member import Addr, addr_text
-from discovery.swim import SshHello
+from discovery.member import Addr, Member, addr_text
+from discovery.swim import SshHello, Tombstone
 
 logger = logging.getLogger(__name__)
 
@@ -41,6 +43,14 @@ def derive_login_key(secret: bytes, mesh: str) -> Identity:
     return Identity.from_seed(hmac.digest(secret, KEY_CONTEXT + mesh.encode(), "sha256"))
 
 
+async def dial_with_mesh_keys(addr: Addr, mesh: str, mesh_keys: Sequence[bytes], timeout_s: float) -> Link:
+    """Logs in to whichever machine responds at `addr`. `link.login.proves_mesh_key` says whether it has one of the keys."""
+    login_keys = [ssh_key(derive_login_key(secret, mesh)) for secret in mesh_keys]
+    return await dial(
+        addr, identity=login_keys, username="knock", expect_pub=None, mesh_keys=mesh_keys, timeout_s=timeout_s
+    )
+
+
 class SshJoin:
     """Sends this node's join messages over SSH when UDP fails, and verifies the login keys of nodes that join that way."""
 
@@ -52,12 +62,9 @@ class SshJoin:
         self._in_progress: set[Addr] = set()
         pool.ssh_hellos.subscribe(tasks.guard(self._start))
 
-    def _login_keys(self) -> list[Identity]:
-        return [derive_login_key(secret, self._context.mesh) for secret in self._ring.secrets()]
-
     def accepts_key(self, pub: bytes) -> bool:
         """Returns True if this public key is derived from a mesh key that this node accepts."""
-        return any(key.pub == pub for key in self._login_keys())
+        return any(derive_login_key(secret, self._context.mesh).pub == pub for secret in self._ring.secrets())
 
     def methods(self) -> dict[str, Handler]:
         return {**KNOCK.serve(self._serve_knock)}
@@ -83,13 +90,7 @@ class SshJoin:
         mesh_keys = self._ring.secrets()
         with log_and_ignore(logger, "joining over SSH", QuarterdeckError, TimeoutError):
             async with asyncio.timeout(TIMEOUT_S):
-                link = await dial(
-                    effect.addr,
-                    identity=[ssh_key(key) for key in self._login_keys()],
-                    username="knock",
-                    expect_pub=None,
-                    mesh_keys=mesh_keys,
-                )
+                link = await dial_with_mesh_keys(effect.addr, self._context.mesh, mesh_keys, TIMEOUT_S)
                 try:
                     response = await link.call(KNOCK, request, TIMEOUT_S)
                 finally:
@@ -97,6 +98,7 @@ class SshJoin:
             body = response.get("body")
             if not isinstance(body, bytes):
                 return
+            self._refute_eviction(link, body)
             if not await self._is_trusted(link):
                 logger.debug("ignoring %s, which didn't prove a valid mesh key", addr_text(effect.addr))
                 return
@@ -108,18 +110,27 @@ class SshJoin:
             self._pool.swim.merge_ssh_hello_response(body, link.login.node, effect.addr, time.monotonic())
             self._pool.flush()
 
+    def _refute_eviction(self, link: Link, body: bytes) -> None:
+        """Handles only the dead notice in an unverified response, if an older, evicted member sent that response.
+
+        After a long partition, that node has evicted this node too. It won't show its key ring until this node has
+        refuted the notice, and has sent another join request.
+        """
+        swim = self._pool.swim
+        if link.login.node is None or not _is_older_node(link.login, swim.tombstones):
+            return
+        notice = wire.DeadNotice(self._context.id, swim.local.record.incarnation)
+        messages, _ = wire.decode(body)
+        if notice in messages:
+            swim.receive(wire.join([wire.encode(notice)]), link.login.node, link.addr, time.monotonic())
+            self._pool.flush()
+
     async def _is_trusted(self, link: Link) -> bool:
         """Returns True if the machine that responded on this link may be a member."""
         login = link.login
         if login.proves_mesh_key:
             return True
-        assert login.node is not None
-        member = self._pool.swim.members.get(login.node)
-        if (
-            member is not None
-            and member.record.pub == login.pub
-            and not supports(member.record, PROVEN_LOGINS)
-        ):
+        if _is_older_node(login, self._pool.swim.members):
             return True  # as in every login, the node key identifies an older member
         return await self._shows_mesh_key(link.addr, login.pub)
 
@@ -141,3 +152,9 @@ class SshJoin:
             return False
         their_keys = self._ring.unpack(packed).ring.secrets()
         return not set(their_keys).isdisjoint(self._ring.secrets())
+
+
+def _is_older_node(login: Login, nodes: Mapping[int, Member | Tombstone]) -> bool:
+    """Returns True if the login's key belongs to one of these nodes, and that node is too old to prove the mesh key."""
+    node = None if login.node is None else nodes.get(login.node)
+    return node is not None and node.record.pub == login.pub and not supports(node.record, PROVEN_LOGINS)

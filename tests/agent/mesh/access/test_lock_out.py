@@ -68,6 +68,17 @@ def test_expelled_node_loses_its_open_and_late_links_until_it_joins_again():
     asyncio.run(scenario())
 
 
+def test_stolen_node_that_left_before_the_lock_out_counts_as_expelled():
+    pool = Mock(swim=Mock(local=Mock(id=OWN), members={}))
+    guard = LockOutGuard(pool, Mock(), Mock(), Mock())
+
+    async def lock():
+        guard.admin_changed(AdminState(stolen=frozenset({id_text(STOLEN)})))
+
+    asyncio.run(lock())
+    assert guard.is_expelled(STOLEN)
+
+
 def finish_lock_out(*, statuses=(("op", 2),), op_id="op", own_generation=2, level=LOCK_OUTS, is_present=True):
     """Waits for the remaining host, which reports these statuses in turn, before a key of generation 4 is sent."""
     member = Mock(id=REMAINING, record=Mock(level=level))

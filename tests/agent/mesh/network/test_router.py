@@ -228,6 +228,40 @@ def test_target_without_the_mesh_key_is_refused(is_relayed: bool) -> None:
     asyncio.run(run())
 
 
+@pytest.mark.parametrize("is_relayed", [False, True])
+def test_link_that_opens_after_a_lock_out_is_closed(is_relayed: bool) -> None:
+    async def run() -> None:
+        async with network("alpha-node", "alpha-gateway", "alpha-far") as (w, caller, _, target):
+            if is_relayed:
+                w.part(("alpha-node", "alpha-far"))
+
+            def lock_out_during_login(*login):
+                caller.gossip.members.pop(target.member.id, None)
+                caller.mesh_keys = [b"new"]
+                return target.authorise(*login)
+
+            target.listener.authorise = lock_out_during_login
+            with pytest.raises((Refused, Unreachable)):
+                await answer_of(caller, target)
+            await async_wait_until(lambda: not target.listener.links)
+
+    asyncio.run(run())
+
+
+def test_abort_of_member_links_includes_relayed_links_and_spares_other_meshes() -> None:
+    async def run() -> None:
+        names = ("alpha-node", "alpha-gateway", "alpha-far", "beta-node")
+        async with network(*names) as (w, caller, gateway, target, foreign):
+            w.part(("alpha-node", "alpha-far"))
+            await answer_of(caller, target)
+            await answer_of(caller, foreign)
+            caller.reach.abort_member_links(lambda node: node != gateway.member.id)
+            await async_wait_until(lambda: len(caller.reach.relayed_links) == 0)
+            assert len(caller.reach.direct_links) == 1
+
+    asyncio.run(run())
+
+
 def test_call_without_any_route_reports_attempts() -> None:
     async def run() -> None:
         async with network("alpha-node", "alpha-gateway", "alpha-far") as (w, caller, gateway, target):
