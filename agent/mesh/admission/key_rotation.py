@@ -416,7 +416,7 @@ class KeyRotation:
     async def _serve_keyring(self, link: Link, request: KeyringMessage) -> KeyringMessage:
         node = link.login.node
         if node is None or node not in self._members():
-            raise Refused("login", "not a member")
+            raise Refused("not_member", "not a member")
         return await self.respond(node, request)
 
     async def respond(self, node: int, request: KeyringMessage) -> KeyringMessage:
