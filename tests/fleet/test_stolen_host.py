@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from agent.process.home import make_identity
 from tests.fleet import preloaded
 from tests.fleet.alert_receiver import AlertReceiver
 from tests.fleet.harness import BIN
@@ -268,3 +269,16 @@ def test_mesh_of_older_hosts_revokes_the_key_and_asks_for_an_upgrade(tmp_path: P
         assert "incomplete: web-1, web-2" in done.stderr
         assert json.loads(done.stdout)["hosts"] == []
         wait_for_role([mesh.agents["web-2"]], stolen_key, None)
+
+
+def test_plan_shows_a_key_that_the_stolen_host_hides(site: Site) -> None:
+    _, stolen = site.deploy("web-1", "web-2")
+    hidden_key = stolen.key.with_name("hidden")
+    make_identity(hidden_key, "backup-script")
+    site.desk.grant(hidden_key, "admin")
+
+    def plan() -> str:
+        return site.desk.ok("forget", "web-2", "--stolen", "--dry-run")
+
+    expected = f"keep trusting backup-script ({fingerprint(hidden_key)})"
+    wait_until(lambda: expected in plan(), "the plan lists the key")

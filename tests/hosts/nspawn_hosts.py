@@ -99,7 +99,18 @@ class NspawnHost(SshHost):
         self.write("etc/hosts", known)
         for key in self.root.glob("etc/ssh/ssh_host_*"):
             key.unlink()
-        run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", self.root / "etc/ssh/ssh_host_ed25519_key")
+        run(
+            "ssh-keygen",
+            "-q",
+            "-t",
+            "ed25519",
+            "-N",
+            "",
+            "-C",
+            "ssh-key",
+            "-f",
+            self.root / "etc/ssh/ssh_host_ed25519_key",
+        )
 
     def allow_sudo(self, password: str, settings: str = "") -> None:
         """Lets the user run everything with sudo, which asks for this password. `settings` are lines of sudoers."""
@@ -215,7 +226,7 @@ class HostNetwork:
         self.machines: list[NspawnHost] = []
         self.cgroup = Path(run("findmnt", "-nt", "cgroup2", "-o", "TARGET").split()[0]) / self.name
         if not (folder / "key").exists():
-            run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", folder / "key")
+            run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-C", "ssh-key", "-f", folder / "key")
         subprocess.run(["ip", "netns", "add", self.name], check=True)
         for words in (
             "link set lo up",

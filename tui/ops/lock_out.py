@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from agent.core.api.admission import KEYS
+from agent.core.api.admission import GENERATIONS_PER_ROTATION, KEYS
 from agent.core.api.nodes import HELLO
 from agent.core.lists.listing import Query
 from agent.core.lists.nodes import ListedNode
@@ -273,8 +273,8 @@ class LockOutSession:
         locked = await self._send("lock_out", {"hosts": sorted(hosts), "stolen": sorted(stolen)})
         _require_done(locked, "locking out")
         current = (await (await self.client()).ask(KEYS, Empty()))["generation"]
-        # A rotation takes two generations, and an odd generation is an unfinished rotation.
-        generation = current + current % 2 + 2
+        unfinished = current % GENERATIONS_PER_ROTATION
+        generation = current + unfinished + GENERATIONS_PER_ROTATION
         finished = await self._send(
             "finish_lock_out", {"lock_out": locked["op_id"], "generation": generation}
         )

@@ -46,6 +46,8 @@ class TheftPlan:
     """True if this machine first needs a new admin key."""
     revoke: list[ListedOperator]
     """The keys to revoke, the stolen ones first."""
+    kept: list[ListedOperator]
+    """The mesh's keys that stay valid. The user must check them, because a stolen host can misreport its key."""
     hosts: list[ListedNode]
     """The hosts that get the new mesh key."""
     offline: list[ListedNode]
@@ -77,9 +79,10 @@ def plan_theft(
     """
     revoke = keys_to_revoke(theft, view.keys, signer)
     revoked = {key.fingerprint for key in revoke}
-    remaining = roster_lines(key for key in view.keys if key.fingerprint not in revoked)
-    needs_new_key = not theft.keys.isdisjoint(signer) or not has_admin(remaining, now_ms)
-    plan = TheftPlan(needs_new_key, revoke, [], [], [], [])
+    mesh_keys = [key for key in view.keys if key.node is None and not key.revoked]
+    kept = [key for key in mesh_keys if key.fingerprint not in revoked]
+    needs_new_key = not theft.keys.isdisjoint(signer) or not has_admin(roster_lines(kept), now_ms)
+    plan = TheftPlan(needs_new_key, revoke, kept, hosts=[], offline=[], exposed=[], visitors=[])
     _classify_nodes(plan, theft, view, local_nodes)
     return plan
 

@@ -265,6 +265,8 @@ def _plan_lines(plan: TheftPlan, theft: Theft, mesh: str) -> list[str]:
     for key in plan.revoke:
         origin = "" if key.fingerprint in theft.keys else f", granted by {key.by}; --keep KEY keeps it"
         lines.append(f"  revoke {key_label(key)}{origin}")
+    for key in sorted(plan.kept, key=key_label):
+        lines.append(f"  keep trusting {key_label(key)}")
     if theft.hosts:
         lines.append(f"  lock out {', '.join(sorted(set(theft.hosts.values())))} permanently")
     if plan.coordinators:
@@ -277,7 +279,9 @@ def _plan_lines(plan: TheftPlan, theft: Theft, mesh: str) -> list[str]:
     for reason, nodes in reasons:
         if nodes:
             lines.append(f"  leave out ({reason}): {', '.join(_names(nodes))}")
-    lines.append("if you don't know one of these hosts, lock it out too, with `qd forget HOST --stolen`")
+    lines.append(
+        "if one of these hosts is unknown or stolen, lock it out too, with `qd forget HOST --stolen`"
+    )
     return lines
 
 
