@@ -53,7 +53,7 @@ LOGIN_REFUSAL_TEXTS = {
     "not_ssh": "not an ssh client",
     "rate": "too many attempts",
     "too_many_keys": "too many keys were tried",
-    "wrong_mesh_key": "it has a node's key, but no valid mesh key",
+    "wrong_mesh_key": "the two nodes share no mesh key",
 }
 """Text for the code of the rule that refused a connection."""
 KIND_TEXTS = {

@@ -99,18 +99,7 @@ class NspawnHost(SshHost):
         self.write("etc/hosts", known)
         for key in self.root.glob("etc/ssh/ssh_host_*"):
             key.unlink()
-        run(
-            "ssh-keygen",
-            "-q",
-            "-t",
-            "ed25519",
-            "-N",
-            "",
-            "-C",
-            "ssh-key",
-            "-f",
-            self.root / "etc/ssh/ssh_host_ed25519_key",
-        )
+        run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", self.root / "etc/ssh/ssh_host_ed25519_key")
 
     def allow_sudo(self, password: str, settings: str = "") -> None:
         """Lets the user run everything with sudo, which asks for this password. `settings` are lines of sudoers."""

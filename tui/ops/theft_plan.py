@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from agent.core.lists.nodes import ListedNode
-from agent.core.lists.operators import ListedOperator, roster_lines
+from agent.core.lists.operators import OWN, ListedOperator, roster_lines
 from agent.mesh.access.key_policy import has_admin
 from discovery.levels import LOCK_OUTS, supports
 from tui.ops.revocation import granted_keys
@@ -47,7 +47,7 @@ class TheftPlan:
     revoke: list[ListedOperator]
     """The keys to revoke, the stolen ones first."""
     kept: list[ListedOperator]
-    """The mesh's keys that stay valid. The user must check them, because a stolen host can misreport its key."""
+    """The keys that stay valid. The user must check them, because a stolen host can misreport its key."""
     hosts: list[ListedNode]
     """The hosts that get the new mesh key."""
     offline: list[ListedNode]
@@ -79,8 +79,9 @@ def plan_theft(
     """
     revoke = keys_to_revoke(theft, view.keys, signer)
     revoked = {key.fingerprint for key in revoke}
-    mesh_keys = [key for key in view.keys if key.node is None and not key.revoked]
-    kept = [key for key in mesh_keys if key.fingerprint not in revoked]
+    # A host's own key has no access to other hosts, unless another row lists it too.
+    valid_keys = [key for key in view.keys if key.source != OWN and not key.revoked]
+    kept = [key for key in valid_keys if key.fingerprint not in revoked and key.node_id not in theft.hosts]
     needs_new_key = not theft.keys.isdisjoint(signer) or not has_admin(roster_lines(kept), now_ms)
     plan = TheftPlan(needs_new_key, revoke, kept, hosts=[], offline=[], exposed=[], visitors=[])
     _classify_nodes(plan, theft, view, local_nodes)

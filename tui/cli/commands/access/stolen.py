@@ -265,8 +265,8 @@ def _plan_lines(plan: TheftPlan, theft: Theft, mesh: str) -> list[str]:
     for key in plan.revoke:
         origin = "" if key.fingerprint in theft.keys else f", granted by {key.by}; --keep KEY keeps it"
         lines.append(f"  revoke {key_label(key)}{origin}")
-    for key in sorted(plan.kept, key=key_label):
-        lines.append(f"  keep trusting {key_label(key)}")
+    for label in sorted(set(map(key_label, plan.kept))):
+        lines.append(f"  keep trusting {label}")
     if theft.hosts:
         lines.append(f"  lock out {', '.join(sorted(set(theft.hosts.values())))} permanently")
     if plan.coordinators:
