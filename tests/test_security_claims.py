@@ -171,7 +171,7 @@ CANNOT: dict[str, dict[str, list[str]]] = {
             STOLEN_HOST,
             "fleet/test_stolen_commands.py::test_copy_of_the_folder_can_use_every_command_before_and_none_afterwards",
         ],
-        "obtain a new secret or mesh key": [STOLEN_HOST, STOLEN_KEY],
+        "obtain a new secret or mesh key from a host": [STOLEN_HOST, STOLEN_KEY],
     },
     "The `operate` role": {
         "Change tags so that the host gains a daemon, a command check, a check with `secrets`, or a patch window": [

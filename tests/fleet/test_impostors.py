@@ -28,7 +28,7 @@ from tests.fleet.test_upgrade import released_agent
 from tests.stored.releases import code_of, releases_to_run
 from tests.waiting import DEFAULT_WAIT_S, async_wait_until
 from tui.client import nearby_agents
-from tui.client.any_host import HostsUnreachable
+from tui.client.any_host import HostsUnreachable, attach_any
 from tui.keys.known_agents import KnownAgents
 from tui.keys.known_hosts import KnownHost, KnownHosts
 
@@ -187,19 +187,41 @@ def test_departed_node_gets_no_key_ring_and_loses_its_link_when_the_key_expires(
     asyncio.run(run())
 
 
-@pytest.mark.parametrize("source", ["announced", "announced as a known host", "pinned"])
-def test_command_does_not_fall_back_to_a_server_without_the_mesh_key(fleet, monkeypatch, source):
+def known_host(mesh, key, addr):
+    return KnownHost(mesh=mesh, name=f"{mesh}-1", id=id_text(key.id), pub=key.pub, addr=addr)
+
+
+def test_known_host_cannot_respond_for_another_mesh(fleet):
+    key = Identity.generate()
+
+    async def run():
+        async with impostor_at(0, key) as impostor:
+            with pytest.raises(HostsUnreachable, match="verified as a host of mesh alpha"):
+                await attach_any(Home.open(fleet.home), [known_host("beta", key, impostor.addr)], None)
+
+    asyncio.run(run())
+
+
+def test_announcement_of_a_mesh_that_this_machine_lacks_is_reported(fleet):
+    announcement = nearby_agents.Announcement("other", "0" * 16, ("127.0.0.1", closed_port()))
+    lines = []
+    assert (
+        asyncio.run(nearby_agents._try_announced(Home.open(fleet.home), announcement, None, lines.append))
+        is None
+    )
+    assert f"`qd nodes --via {addr_text(announcement.addr)}`" in lines[0]
+
+
+@pytest.mark.parametrize("has_known_host", [False, True])
+@pytest.mark.parametrize("source", ["announced", "announced as another node", "pinned"])
+def test_command_does_not_fall_back_to_a_server_without_the_mesh_key(
+    fleet, monkeypatch, source, has_known_host
+):
     home = Home.open(fleet.home)
     key = Identity.generate()
-    host_key = Identity.generate()
-    offline = KnownHost(
-        mesh="alpha",
-        name="web-1",
-        id=id_text(host_key.id),
-        pub=host_key.pub,
-        addr=("127.0.0.1", closed_port()),
-    )
-    KnownHosts(home).add(offline)
+    offline = known_host("alpha", Identity.generate(), ("127.0.0.1", closed_port()))
+    if has_known_host:
+        KnownHosts(home).add(offline)
     announcements = []
 
     async def browse(wanted):
@@ -217,9 +239,8 @@ def test_command_does_not_fall_back_to_a_server_without_the_mesh_key(fleet, monk
                 node = id_text(key.id) if source == "announced" else offline.id
                 announcements.append(nearby_agents.Announcement("alpha", node, impostor.addr))
             pins = KnownAgents(home).addresses()
-            with pytest.raises(HostsUnreachable):
-                await nearby_agents.attach_nearby(home, "alpha", None, print)
-            assert impostor.logins
+            with pytest.raises(HostsUnreachable) if has_known_host else contextlib.nullcontext():
+                assert await nearby_agents.attach_nearby(home, "alpha", None, print) is None
             assert KnownAgents(home).addresses() == pins
 
     asyncio.run(run())

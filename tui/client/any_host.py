@@ -212,6 +212,8 @@ async def attach_any(
             link = await opened.log_in(keys, "op")
             client = await _create_client(link, route)
             is_wanted_mesh = not meshes or client.mesh in meshes
+            if is_wanted_mesh:
+                await _verify_mesh(home, client)
             if is_wanted_mesh and not has_partial_view:
                 await _store_known_hosts(home, client)
         except QuarterdeckError as error:
@@ -226,6 +228,23 @@ async def attach_any(
         await client.close()
         failures[route] = Unreachable(f"{route.text}: a node of mesh {client.mesh} responds there")
     raise _connection_error(hosts, routes, failures, advice)
+
+
+async def _verify_mesh(home: Home, client: HostClient) -> None:
+    """Closes the client and raises Unreachable, unless its host may respond for the mesh that it claims.
+
+    A host of one mesh could otherwise replace the known hosts of another mesh.
+    """
+    host = client.route.host
+    if host.mesh:
+        is_trusted = host.mesh == client.mesh
+    else:
+        from tui.client.agent_trust import trusts_pinned_agent
+
+        is_trusted = await trusts_pinned_agent(home, client.mesh, host)
+    if not is_trusted:
+        await client.close()
+        raise Unreachable(f"{client.route.text}: can't be verified as a host of mesh {client.mesh}")
 
 
 def _routes_to(hosts: Sequence[KnownHost]) -> list[Route]:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import itertools
 import logging
 from collections.abc import AsyncGenerator, Callable
 from pathlib import Path
@@ -127,7 +126,7 @@ async def _attach_pinned_or_announced(
         return None
 
     with log_and_ignore(logger, "connecting to a pinned agent", QuarterdeckError):
-        return await attach_any(home, await _pinned_candidates(home, wanted), operator_key, wanted)
+        return await attach_any(home, pinned_hosts(home), operator_key, wanted)
 
     if is_mdns_off(home):
         logger.debug("no pinned agent is usable, and mDNS is off")
@@ -141,34 +140,19 @@ async def _attach_pinned_or_announced(
     return None
 
 
-async def _pinned_candidates(home: Home, wanted: set[str]) -> list[KnownHost]:
-    """Returns the pinned agents that may respond for the `wanted` meshes.
-
-    A pinned agent may belong to someone else's mesh. It can replace a mesh's known hosts only if it has the mesh key.
-    """
-    pinned = pinned_hosts(home)
-    known_meshes = [mesh for mesh in wanted if KnownHosts(home).of(mesh)]
-    if not pinned or not known_meshes:
-        return pinned
-    from tui.client.agent_trust import belongs_to_mesh
-
-    async def is_verified(host: KnownHost) -> bool:
-        assert host.addr is not None
-        return any([await belongs_to_mesh(home, mesh, host.id, host.addr) for mesh in wanted])
-
-    verified = await asyncio.gather(*map(is_verified, pinned))
-    return list(itertools.compress(pinned, verified))
-
-
 async def _try_announced(
     home: Home, announcement: Announcement, operator_key: Path | None, print_line: PrintLine
 ) -> Client | None:
     """Connects to an address from mDNS. Returns None unless the announcement is verified to be true."""
-    from tui.client.agent_trust import belongs_to_mesh
+    from tui.client.agent_trust import trusts_announced_agent
 
     mesh, node, addr = announcement
-    if not await belongs_to_mesh(home, mesh, node, addr):
+    if not await trusts_announced_agent(home, mesh, node, addr):
         logger.debug("announced agent %s: skipped, because it isn't verified as a member of its mesh", node)
+        if mesh not in home.meshes():
+            # Without this notice, `qd deploy` would silently create a second mesh of that name.
+            advice = f"if that host is yours, run `qd nodes --via {addr_text(addr)}` first"
+            print_line(f"{addr_text(addr)}: announces mesh {mesh}, but can't be verified; {advice}")
         return None
     try:
         client = await attach_address(home, addr, operator_key, print_line, LOCAL_TIMEOUT_S, expect_id=node)
