@@ -20,8 +20,9 @@ from agent.core.settings.option_parsers import host_port
 from agent.process.home import Home
 from discovery.errors import QuarterdeckError, Unreachable
 from discovery.links import SocketStream, Tunnel, splice
-from tui.client.any_host import OpenRoute, Route, attach_any, race_routes
+from tui.client.any_host import attach_any
 from tui.client.client import Client
+from tui.client.routes import OpenRoute, Route, race_routes
 from tui.keys.known_hosts import KnownHost, KnownHosts
 
 logger = logging.getLogger(__name__)

@@ -20,9 +20,10 @@ from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError
 from discovery.identity import id_text, node_id
 from discovery.member import Addr, addr_text
-from tui.client.any_host import HostsUnreachable, Relay, attach_any
+from tui.client.any_host import HostsUnreachable, attach_any
 from tui.client.client import Client, PrintLine
 from tui.client.connect import LOCAL_TIMEOUT_S, attach_address
+from tui.client.routes import Relay
 from tui.keys.known_agents import KnownAgents
 from tui.keys.known_hosts import KnownHost, KnownHosts
 from tui.keys.signers import login_keys

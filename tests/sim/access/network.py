@@ -28,7 +28,7 @@ MODULES_THAT_DIAL = (
     "agent.mesh.network.happy_eyeballs",
     "agent.mesh.network.relay_dialer",
     "agent.mesh.network.ssh_join",
-    "tui.client.any_host",
+    "tui.client.routes",
     "tui.client.client",
     "tui.client.connect",
     "discovery.links",  # last, because the other modules import the function from here

@@ -12,8 +12,8 @@ from agent.core.lists.services import SERVICES
 from agent.core.unanswered import Unanswered, mesh_source
 from discovery.errors import LinkClosed
 from tests.tui.fake_agent import CannedAgent, home_with_meshes
-from tui.client.any_host import Route
 from tui.client.attach import attach
+from tui.client.routes import Route
 from tui.keys.known_hosts import KnownHost, KnownHosts
 
 

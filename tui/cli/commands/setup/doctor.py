@@ -418,7 +418,7 @@ async def _check_local_agent(home: Home, entry: RunEntry) -> list[Check]:
 async def _check_cut_off_hosts(scope: Scope, client: Client) -> list[Check]:
     """Returns a failed check for each host that the mesh reports as dead, although ssh shows its agent running."""
     from tui.client.all_nodes import list_all_nodes
-    from tui.client.any_host import SSH_ROUTES_MAX, is_agent_reachable_by_ssh
+    from tui.client.routes import SSH_ROUTES_MAX, is_agent_reachable_by_ssh
     from tui.keys.known_hosts import KnownHosts
 
     dead = {row.id for row in await list_all_nodes(client, client.mesh) if row.state == "dead"}
