@@ -98,7 +98,7 @@ RIGHTS: dict[str, Right] = {
     **_each(Right(ANYBODY, None), "hello", "challenge", "known_keys", "op"),
     **_each(Right(ANYBODY), "run", "run_resume", "copy", "confirm_change"),
     **_each(Right(READERS), "invite", "artifact_put"),
-    "holders": Right(READERS, None),
+    **_each(Right(READERS, None), "holders", "prove_mesh_key", "vouch"),
     # Lists, and each node's share of them.
     **{method: right for spec in LISTS.values() for method, right in _list_rights(spec).items()},
     **_each(Right(READERS), "past", "history", "search", "unsendable", "alert_rules"),

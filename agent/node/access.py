@@ -8,6 +8,7 @@ from agent.context.node_context import NodeContext
 from agent.mesh.access.copied_cleanup import CopiedLineCleanup
 from agent.mesh.access.invitation_rules import InvitationRules
 from agent.mesh.access.lock_out import LockOutGuard
+from agent.mesh.access.vouching import Vouching
 from agent.mesh.admission.invitations import Invitations
 from agent.mesh.admission.join_bundle import JoinBundles
 from agent.mesh.federation.fanout import Fanout
@@ -21,6 +22,7 @@ class Access(msgspec.Struct, frozen=True):
 
     invitations: Invitations
     lock_outs: LockOutGuard
+    vouching: Vouching
     copied_lines: CopiedLineCleanup
 
 
@@ -48,4 +50,5 @@ def make_access(
     copied_lines = CopiedLineCleanup(
         context.home, chains.authority, network.federation.inventory.operator_keys, context.events.emit
     )
-    return Access(invitations, lock_outs, copied_lines)
+    vouching = Vouching(gossip.swim, keys.secrets, lock_outs.admits)
+    return Access(invitations, lock_outs, vouching, copied_lines)

@@ -99,6 +99,7 @@ def _client_methods(handlers: NodeHandlers) -> dict[str, Handler]:
     return {
         **handlers.op_methods.methods(),
         **handlers.fleet_methods.methods(),
+        **handlers.workload.access.vouching.methods(),
         **NODE.serve(with_changes(lazy(lambda: handlers.read_methods.node))),
         **LAST.serve(with_changes(lazy(lambda: handlers.read_methods.last))),
         **SPEC_TEXT.serve(handlers.spec_methods.spec_text),

@@ -58,6 +58,7 @@ class Wire(Protocol):
     def unsent(self) -> int: ...
     def watch_host(self, on: bool) -> None: ...
     def silent_s(self) -> float: ...
+    def session_id(self) -> bytes | None: ...
     def close(self, code: str) -> None: ...
     def abort(self) -> None: ...
 
@@ -136,6 +137,11 @@ class Link:
     def silent_s(self) -> float:
         """Returns the time since the other host has sent anything; infinity if that can't be known, as through a relay."""
         return self._wire.silent_s()
+
+    @property
+    def session_id(self) -> bytes | None:
+        """The id of the link's SSH session, which only its two ends share. None for a link without SSH."""
+        return self._wire.session_id()
 
     def on_close(self, callback: Callable[[], None]) -> None:
         """Calls `callback` once when the link closes for any reason; soon, if it is closed already."""

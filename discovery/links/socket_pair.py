@@ -53,6 +53,9 @@ class _SocketWire(asyncio.Protocol):
     def silent_s(self) -> float:
         return 0.0
 
+    def session_id(self) -> None:
+        return None
+
     def unsent(self) -> int:
         return self._transport.get_write_buffer_size()
 

@@ -153,6 +153,9 @@ class Channel:
         except OSError:
             return math.inf
 
+    def session_id(self) -> bytes:
+        return self._conn._session_id  # asyncssh has no public access to it
+
     def unsent(self) -> int:
         return self._chan.get_write_buffer_size()
 

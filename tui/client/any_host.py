@@ -6,6 +6,7 @@ The client logs in only on the winning route, because a login may need a touch o
 from __future__ import annotations
 
 import asyncio
+import enum
 import logging
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
@@ -14,6 +15,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from agent.core.api.nodes import HELLO, Hello
+from agent.core.lists.nodes import ListedNode
 from agent.process.home import Home
 from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError, Refused, Unreachable
@@ -34,7 +36,8 @@ from tui.client.routes import (
     race_routes,
     routes_to,
 )
-from tui.keys.known_hosts import KnownHost, KnownHosts
+from tui.client.witnesses import Witnesses
+from tui.keys.known_hosts import KnownHost, KnownHosts, lists_other_hosts
 from tui.keys.signers import login_keys
 
 logger = logging.getLogger(__name__)
@@ -50,12 +53,28 @@ class HostsUnreachable(Unreachable):
     """Raised when none of the known hosts of a mesh responds."""
 
 
+class Origin(enum.Enum):
+    """The source of a host's address and key, which determines how the host is verified."""
+
+    STORED = enum.auto()
+    """This machine's known hosts. The other known hosts vote on the host."""
+    NAMED = enum.auto()
+    """The user's explicit choice, which overrides the other hosts."""
+    REPORTED = enum.auto()
+    """Another agent's report, such as the directory. The host must prove the mesh key that this machine has."""
+
+
 class HostClient(Client):
     """A client of a remote host's agent that remembers its route, so that it can log in there again."""
 
-    def __init__(self, link: Link, hello: Hello, route: Route) -> None:
+    def __init__(
+        self, link: Link, hello: Hello, route: Route, home: Home, operator_key: Path | None, origin: Origin
+    ) -> None:
         super().__init__(link, hello)
         self.route = route
+        self._home = home
+        self.origin = origin
+        self.witnesses = Witnesses(home, operator_key, self)
         self.own_id = None
         self.through = route.text if route.addr is None else ""
         if route.relay is not None:
@@ -76,6 +95,14 @@ class HostClient(Client):
         opened = await self.route.open()
         return await opened.log_in(keys, username)
 
+    async def verify_agent(self) -> None:
+        if self.origin is Origin.STORED:
+            await self.witnesses.require_acceptance()
+        elif self.origin is Origin.REPORTED:
+            from tui.client.agent_trust import require_mesh_key
+
+            await require_mesh_key(self._home, self.route.host, self.link)
+
 
 async def attach_any(
     home: Home,
@@ -84,6 +111,7 @@ async def attach_any(
     meshes: Collection[str] = (),
     advice: str = "",
     *,
+    origin: Origin = Origin.STORED,
     has_partial_view: bool = False,
     relay: Relay | None = None,
     on_greeting: Callable[[], None] = lambda: None,
@@ -92,7 +120,7 @@ async def attach_any(
 
     If `meshes` isn't empty, the host must belong to one of them. The host's node list updates this machine's known
     hosts, unless `has_partial_view` says that the list may be incomplete. `on_greeting` is called when an agent
-    has responded, before the login.
+    has responded, before the login. `origin` says where `hosts` come from.
 
     If no route works, raises Refused if a host rejected the login, and else HostsUnreachable, whose message ends
     with `advice` if given.
@@ -115,7 +143,7 @@ async def attach_any(
         logger.debug("host %s: logging in via %s", route.host.name, route.text)
         try:
             link = await opened.log_in(keys, "op")
-            client = await _create_client(link, route)
+            client = HostClient(link, await _say_hello(link), route, home, operator_key, origin)
             is_wanted_mesh = not meshes or client.mesh in meshes
             if is_wanted_mesh:
                 await _verify_mesh(home, client)
@@ -184,9 +212,9 @@ def _record_failed_login(
                 failures[other] = error
 
 
-async def _create_client(link: Link, route: Route) -> HostClient:
+async def _say_hello(link: Link) -> Hello:
     try:
-        return HostClient(link, await link.call(HELLO, Empty(), LOGIN_TIMEOUT_S), route)
+        return await link.call(HELLO, Empty(), LOGIN_TIMEOUT_S)
     except BaseException:
         link.abort()
         raise
@@ -195,7 +223,7 @@ async def _create_client(link: Link, route: Route) -> HostClient:
 async def _store_known_hosts(home: Home, client: HostClient) -> None:
     """Updates this machine's known hosts from the connected agent's node list.
 
-    Skipped if the list is slow or refused.
+    Skipped if the list is slow or refused. Raises Refused `unverified` if the other known hosts outvote the agent.
     """
     route = client.route
     host = replace(
@@ -205,13 +233,51 @@ async def _store_known_hosts(home: Home, client: HostClient) -> None:
     if not route.host.mesh and route.addr is not None:
         host = replace(host, hostname=route.addr[0])
 
+    known = KnownHosts(home)
     try:
-        with optional_request(), log_and_ignore(logger, "updating the known hosts", TimeoutError):
-            async with asyncio.timeout(NODE_LIST_TIMEOUT_S):
-                KnownHosts(home).update(host, await list_all_nodes(client, client.mesh))
+        node_list = await _list_nodes(known, client, host)
+        if node_list is None:
+            return
+        # A stolen host could remove the witnesses, or add its own, before a secret is sent.
+        needs_votes = client.origin is not Origin.NAMED and known.would_change_hosts(host, *node_list)
+        if not needs_votes or await _wins_vote(client):
+            known.update(host, *node_list)
     except BaseException:
         client.link.abort()
         raise
+
+
+async def _list_nodes(
+    known: KnownHosts, client: HostClient, host: KnownHost
+) -> tuple[list[ListedNode], list[str]] | None:
+    """Returns the arguments `rows` and `removed_ids` of `KnownHosts.update`, or None if the agent is slow or refuses."""
+    with optional_request(), log_and_ignore(logger, "listing the nodes", TimeoutError):
+        async with asyncio.timeout(NODE_LIST_TIMEOUT_S):
+            rows = await list_all_nodes(client, client.mesh)
+            knows_other_hosts = any(other.id != host.id for other in known.of(client.mesh))
+            if knows_other_hosts and not lists_other_hosts(host, rows):
+                return rows, await _removed_ids(client)
+            return rows, []
+    return None
+
+
+async def _removed_ids(client: HostClient) -> list[str]:
+    """Returns the ids of the nodes that the mesh has forgotten or locked out. Agents before 0.7.0 report none."""
+    from agent.core.lists.listing import Query
+    from agent.core.lists.operators import OPERATORS
+
+    more = (await client.fetch(OPERATORS, Query(mesh=client.mesh, all=True))).more
+    return [*more.get("forgotten", {}), *more.get("stolen", ())]
+
+
+async def _wins_vote(client: HostClient) -> bool:
+    """Returns False if the witnesses' votes on the client's host are tied. Raises Refused if they reject the host."""
+    votes = await client.witnesses.votes()
+    if votes.is_outvoted:
+        raise votes.refusal(client.route.host.name)
+    if not votes.is_accepted:
+        logger.debug("host %s: its node list isn't stored, because the votes on it are tied", client.name)
+    return votes.is_accepted
 
 
 def _is_refusal(error: QuarterdeckError) -> bool:

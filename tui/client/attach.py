@@ -174,7 +174,7 @@ async def _attach_known_host(
 
     Returns None if nothing matches, or if the host doesn't respond and a local agent may know a newer address for it.
     """
-    from tui.client.any_host import HostsUnreachable, attach_any
+    from tui.client.any_host import HostsUnreachable, Origin, attach_any
     from tui.client.mesh_relay import MeshRelay
 
     matches = [host for host in KnownHosts(home).all() if host.listed and via in (host.name, host.id)]
@@ -186,7 +186,7 @@ async def _attach_known_host(
     relay = MeshRelay(home, operator_key, matches[0].mesh)
     advice = BEHIND_NAT if matches[0].behind_nat else ""
     try:
-        return await attach_any(home, matches, operator_key, advice=advice, relay=relay)
+        return await attach_any(home, matches, operator_key, advice=advice, origin=Origin.NAMED, relay=relay)
     except HostsUnreachable:
         if local_agents(home):
             logger.debug("host %s: unreachable at its stored addresses", matches[0].name)
@@ -254,6 +254,7 @@ async def _attach_resolved_node(
 ) -> Client:
     """Looks up the address of the node named `via` at the default agent, and connects to that node."""
     async with await _attach(home, None, None, operator_key, None, print_line) as default_client:
+        await default_client.verify_agent()  # its response decides which agent receives the command
         node = await default_client.resolve(via)
         rows = await default_client.nodes()
     row = next((row for row in rows if row.id == node.get("id")), None)

@@ -129,6 +129,12 @@ class Client:
         Without this check, a command could act on a similarly named host in another mesh.
         """
 
+    async def verify_agent(self) -> None:
+        """Raises Refused `unverified` if the agent may be an impostor. Call this before sending a secret.
+
+        An agent at an address that the user gave needs no verification.
+        """
+
     async def fetch_progressively(
         self, spec: ListSpec[R], query: Query, on_partial: Callable[[Listing[R]], None] | None
     ) -> Listing[R]:

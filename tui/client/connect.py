@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import base64
 import logging
+from functools import cached_property
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from agent.core.api.nodes import HELLO
+from agent.core.api.nodes import HELLO, Hello
 from agent.process.home import Home, RunEntry, read_identity
 from discovery.errors import QuarterdeckError, Refused, Unreachable
 from discovery.identity import id_text
@@ -22,6 +23,9 @@ from discovery.sshkey import pub_fingerprint
 from tui.client.client import Client, PrintLine
 from tui.keys.known_agents import KnownAgents, changed_key_message
 
+if TYPE_CHECKING:
+    from tui.client.witnesses import Witnesses
+
 logger = logging.getLogger(__name__)
 
 LOCAL_TIMEOUT_S = 1.0
@@ -29,6 +33,29 @@ LOCAL_TIMEOUT_S = 1.0
 BUSY_TIMEOUT_S = 20.0
 """Longer login timeout, for a local agent that responds slowly because its host is busy."""
 REMOTE_TIMEOUT_S = 10.0
+
+
+class LocalClient(Client):
+    """A client of an agent on this machine.
+
+    After a colleague's lock-out, that agent and the stolen host still share the old mesh key, and remain peers.
+    """
+
+    def __init__(
+        self, link: Link, hello: Hello, entry: RunEntry, home: Home, operator_key: Path | None
+    ) -> None:
+        super().__init__(link, hello, entry)
+        self._home = home
+        self._operator_key = operator_key
+
+    @cached_property
+    def _witnesses(self) -> Witnesses:
+        from tui.client.witnesses import Witnesses
+
+        return Witnesses(self._home, self._operator_key, self)
+
+    async def verify_agent(self) -> None:
+        await self._witnesses.require_acceptance()
 
 
 async def attach_entry(
@@ -48,7 +75,8 @@ async def attach_entry(
         keys = await login_keys(home, operator_key)
         user = "op"
     logger.debug("local agent %s: logging in at %s as %s", entry.name, entry.addr, user)
-    return await _open(entry.host_port, keys, user, pub, timeout_s or LOCAL_TIMEOUT_S, entry)
+    link, hello = await _open(entry.host_port, keys, user, pub, timeout_s or LOCAL_TIMEOUT_S, is_local=True)
+    return LocalClient(link, hello, entry, home, operator_key)
 
 
 async def attach_address(
@@ -71,7 +99,7 @@ async def attach_address(
     logger.debug("connecting to the agent at %s (host key pinned: %s)", addr_text(addr), pinned is not None)
     keys = await login_keys(home, operator_key)
     try:
-        client = await _open(addr, keys, "op", pinned, timeout_s, None)
+        client = Client(*await _open(addr, keys, "op", pinned, timeout_s, is_local=False))
     except Refused as error:
         if error.code != "host_key" or pinned is None:
             raise
@@ -96,8 +124,8 @@ def reaches_node(link: Link, node: str) -> bool:
 
 
 async def _open(
-    addr: Addr, keys: Any, user: str, pub: bytes | None, timeout_s: float, entry: RunEntry | None
-) -> Client:
+    addr: Addr, keys: Any, user: str, pub: bytes | None, timeout_s: float, *, is_local: bool
+) -> tuple[Link, Hello]:
     """Connects, logs in and calls `hello`, each within `timeout_s`.
 
     Time spent waiting for a hardware key isn't counted.
@@ -111,10 +139,10 @@ async def _open(
         expect_pub=pub,
         timeout_s=timeout_s,
         on_touch_needed=prompt_for_touch,
-        timeout_per_step=entry is not None,
+        timeout_per_step=is_local,
     )
     try:
-        return Client(link, await link.call(HELLO, Empty(), timeout_s), entry)
+        return link, await link.call(HELLO, Empty(), timeout_s)
     except BaseException:
         await _close_after_failure(link)
         raise

@@ -104,7 +104,7 @@ class MeshDialer:
         raise Unreachable(f"mesh {mesh}: no running node is known")
 
     async def _connect_to_hosts(self, mesh: str, hosts: Sequence[KnownHost], relays: OpenClients) -> Client:
-        from tui.client.any_host import attach_any
+        from tui.client.any_host import Origin, attach_any
         from tui.client.mesh_relay import MeshRelay
 
         if not hosts:
@@ -116,6 +116,7 @@ class MeshDialer:
             hosts,
             self._operator_key,
             {mesh},
+            origin=Origin.REPORTED,
             has_partial_view=True,
             relay=relay,
             on_greeting=lambda: self.greeted.add(mesh),

@@ -168,6 +168,10 @@ class MultiMeshClient(Client):
     async def log_in_again(self, keys: Identity, username: str) -> Link:
         return await self._primary.log_in_again(keys, username)
 
+    async def verify_agent(self) -> None:
+        for client in self.mesh_clients():
+            await client.verify_agent()
+
     async def close(self) -> None:
         await self.connections.close()
 

@@ -110,9 +110,7 @@ def forget_host(home: Home, node: str) -> None:
     """Drops the node with the id `node` from the known hosts and pinned keys, so that commands no longer connect to
     it."""
     KnownHosts(home).drop(node)
-    for host in pinned_hosts(home):
-        if host.id == node and host.addr is not None:
-            KnownAgents(home).drop(host.addr)
+    KnownAgents(home).drop_nodes({node})
 
 
 async def _attach_pinned_or_announced(

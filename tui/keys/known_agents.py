@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import base64
 import contextlib
+from collections.abc import Collection
 from pathlib import Path
 
 from agent.core.settings.option_parsers import host_port
 from agent.process.home import Home, write_private
 from agent.process.system.textfiles import decode_text
 from discovery.errors import LocalError
-from discovery.identity import openssh_line
+from discovery.identity import id_text, node_id, openssh_line
 from discovery.member import Addr, addr_text
 from discovery.sshkey import pub_fingerprint
 
@@ -65,6 +66,15 @@ class KnownAgents:
         remaining = [line for line in lines if line.split()[:1] != [addr_text(addr)]]
         if remaining != lines:
             write_private(self.path, "".join(f"{line}\n" for line in remaining).encode())
+
+    def drop_nodes(self, nodes: Collection[str]) -> None:
+        """Removes the pinned keys of the nodes with these ids."""
+        if not nodes:
+            return
+        for addr in self.addresses():
+            pub = self.get(addr)
+            if pub is not None and id_text(node_id(pub)) in nodes:
+                self.drop(addr)
 
     def _lines(self) -> list[str]:
         try:

@@ -23,6 +23,7 @@ from agent.process.system.small_files import make_folder
 from discovery.error_log import log_and_ignore
 from discovery.errors import LocalError
 from discovery.member import Addr
+from tui.keys.known_agents import KnownAgents
 
 if TYPE_CHECKING:
     from agent.core.lists.nodes import ListedNode
@@ -101,6 +102,7 @@ class KnownHosts:
 
     def __init__(self, home: Home) -> None:
         self.path = home.config / "hosts.json"
+        self._pins = KnownAgents(home)
 
     def all(self) -> list[KnownHost]:
         try:
@@ -172,10 +174,24 @@ class KnownHosts:
         with log_and_ignore(logger, "updating the known hosts", OSError):
             self._change(lambda hosts: list(map(change, hosts)))
 
-    def update(self, responder: KnownHost, rows: Sequence[ListedNode]) -> None:
-        """Merges a node list from `responder` into the file. Write errors are ignored."""
+    def update(
+        self, responder: KnownHost, rows: Sequence[ListedNode], removed_ids: Collection[str] = ()
+    ) -> None:
+        """Merges a node list from `responder` into the file. Write errors are ignored.
+
+        A host that the list removes also loses its pinned keys, or commands would fall back to that host.
+        """
         with log_and_ignore(logger, "updating the known hosts", OSError):
-            self._change(lambda hosts: merge_node_list(hosts, responder, rows))
+            former_ids = {host.id for host in self.all()}
+            self._change(lambda hosts: merge_node_list(hosts, responder, rows, removed_ids))
+            self._pins.drop_nodes(former_ids - {host.id for host in self.all()})
+
+    def would_change_hosts(
+        self, responder: KnownHost, rows: Sequence[ListedNode], removed_ids: Collection[str]
+    ) -> bool:
+        """Returns True if `update` would add or remove a host, or change a host's name or address."""
+        hosts = self.all()
+        return _endpoints(merge_node_list(hosts, responder, rows, removed_ids)) != _endpoints(hosts)
 
     def _change(self, change: Callable[[list[KnownHost]], list[KnownHost]]) -> None:
         """Applies `change` to the stored hosts under a lock. Writes nothing if the hosts stay the same."""
@@ -194,10 +210,20 @@ class KnownHosts:
             os.close(folder)
 
 
+def _endpoints(hosts: Iterable[KnownHost]) -> set[tuple[str, str, Addr | None]]:
+    return {(host.name, host.id, host.addr) for host in hosts if host.listed}
+
+
 def merge_node_list(
-    hosts: Iterable[KnownHost], responder: KnownHost, rows: Sequence[ListedNode]
+    hosts: Iterable[KnownHost],
+    responder: KnownHost,
+    rows: Sequence[ListedNode],
+    removed_ids: Collection[str] = (),
 ) -> list[KnownHost]:
-    """Returns the known hosts merged with `rows`, the responder's list of its mesh including offline nodes."""
+    """Returns the known hosts merged with `rows`, the responder's list of its mesh including offline nodes.
+
+    `removed_ids` are the nodes that the mesh has forgotten or locked out. They matter only if `rows` has no other host.
+    """
     mesh = responder.mesh
     hosts = list(hosts)
     mesh_hosts = {host.name: host for host in hosts if host.mesh == mesh}
@@ -215,12 +241,19 @@ def merge_node_list(
         mesh_hosts[name] = update_from_row(
             mesh_hosts.get(name) or KnownHost(mesh=mesh, name=name, id=""), row
         )
-    # A node that lists no other host may never have reached its mesh, so its list removes nothing.
-    if rows_by_name.keys() - {responder.name}:
-        mesh_hosts = _remove_unlisted(mesh_hosts, rows_by_name)
+    if lists_other_hosts(responder, rows):
+        listed_names = set(rows_by_name)
+    else:
+        # This node may never have reached its mesh, so a missing row says nothing.
+        listed_names = {name for name, host in mesh_hosts.items() if host.id not in removed_ids}
+    mesh_hosts = _remove_unlisted(mesh_hosts, listed_names)
 
     retained = [replace(host, mesh_forgotten=False) for host in _limit_hosts_without_login(mesh_hosts)]
     return sorted([*retained, *other_hosts], key=lambda host: host.mesh)
+
+
+def lists_other_hosts(responder: KnownHost, rows: Sequence[ListedNode]) -> bool:
+    return any(row.is_host and row.name != responder.name for row in rows)
 
 
 def _remove_unlisted(hosts: Mapping[str, KnownHost], listed_names: Collection[str]) -> dict[str, KnownHost]:

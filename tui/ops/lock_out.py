@@ -26,7 +26,7 @@ from discovery.levels import LOCK_OUTS, supports
 from discovery.rpc import Empty
 from discovery.sshkey import blob_of
 from tui.client.all_nodes import list_all_nodes
-from tui.client.any_host import attach_any
+from tui.client.any_host import Origin, attach_any
 from tui.client.client import Client
 from tui.client.mesh_dialer import MeshDialer
 from tui.client.nearby_agents import hosts_of
@@ -107,7 +107,10 @@ class LockOutSession:
         if len(trusted) in (0, len(known_hosts)):
             return None
         try:
-            return await attach_any(scope.home, trusted, scope.operator_key, {scope.mesh})
+            # The stolen hosts get no vote.
+            return await attach_any(
+                scope.home, trusted, scope.operator_key, {scope.mesh}, origin=Origin.NAMED
+            )
         except Unreachable as error:
             logger.debug("no other known host responds: %s", error)
             return None

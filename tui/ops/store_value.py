@@ -52,8 +52,9 @@ async def store_value(
     """Sends an encrypted secret or contact to a host, and returns the result.
 
     Tries the next host, up to HOSTS_TRIED, if a host is unreachable or can't connect to the contact's service to test
-    it.
+    it. Raises Refused `unverified` if the connected agent, which names those hosts, may be an impostor.
     """
+    await client.verify_agent()
     results = []
     for target in (await secret_holders(client))[:HOSTS_TRIED]:
         try:

@@ -9,6 +9,8 @@ from discovery.rpc import Empty, Method
 
 Pub = Annotated[bytes, Meta(min_length=32, max_length=32)]
 """An ed25519 public key."""
+Proof = Annotated[str, Meta(max_length=1024)]
+"""A proof of the mesh key; see `discovery.links.key_proof`."""
 GENERATIONS_PER_ROTATION = 2
 """The key ring's generation rises once when the new key is added, and again when the mesh switches to that key."""
 
@@ -75,6 +77,25 @@ class LockOutStatus(msgspec.Struct, frozen=True):
     """Generation of the node's key ring."""
 
 
+class MeshKeyProof(msgspec.Struct, frozen=True):
+    proof: Proof
+
+
+class VouchRequest(msgspec.Struct, frozen=True):
+    """The evidence that a client has received from another node."""
+
+    node: Annotated[bytes, Meta(min_length=8, max_length=8)]
+    """Id that is derived from the other node's host key."""
+    session_id: Annotated[bytes, Meta(max_length=64)]
+    """Id of the SSH session between the client and that node."""
+    proof: Proof
+    """Empty if the node gave no proof."""
+
+
+class VouchResponse(msgspec.Struct, frozen=True):
+    is_member: bool
+
+
 ADMISSION = Method("admission", Empty, MeshPreview)
 """Describes the mesh to the holder of an invitation, which stays valid."""
 JOIN = Method("join", Empty, JoinBundle)
@@ -83,3 +104,7 @@ KEYS = Method("keys", Empty, KeysResponse)
 """Returns the progress of the key rotation, as this node knows it."""
 OWN_LOCK_OUT = Method("own_lock_out", Empty, LockOutStatus)
 """Confirms to another member that this node enforces a lock-out."""
+PROVE_MESH_KEY = Method("prove_mesh_key", Empty, MeshKeyProof)
+"""Returns a proof of this node's mesh keys, which is valid only for the caller's SSH session."""
+VOUCH = Method("vouch", VouchRequest, VouchResponse)
+"""Says whether this node accepts the author of a proof as a member."""

@@ -101,6 +101,7 @@ METHODS: dict[str, set[str]] = {
     "mask_secrets": OPERATING,
     **dict.fromkeys(("own_contacts", "own_test_contact", "secret_values", "keep_secret"), MEMBER),
     **dict.fromkeys(("own_operators", "own_lock_out"), MEMBER),
+    **dict.fromkeys(("prove_mesh_key", "vouch"), PEOPLE),
     **dict.fromkeys(("nodes", "meshes", "watch", "resolve", "doctor", "keys", "operators", "audit"), PEOPLE),
     **dict.fromkeys(
         ("daemons", "disks", "hardware", "failures", "others_events", "past", "history", "chains", "holders"),
@@ -185,7 +186,7 @@ async def may_call(handler: Any, login: Login) -> bool:
     return True
 
 
-APPENDER = {"hello", "challenge", "op", "known_keys", "holders"}
+APPENDER = {"hello", "challenge", "op", "known_keys", "holders", "prove_mesh_key", "vouch"}
 """Methods for a program whose key may only append."""
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 
 from agent.chain.replication.feed_server import ADMIN
+from agent.core.api.admission import VOUCH, VouchRequest
 from agent.core.ops.message import NAMESPACE, build_op, new_ulid
 from agent.mesh.admission.invitations import decode_token
 from agent.mesh.admission.keyring import KeyFile
@@ -13,7 +14,9 @@ from discovery import sshsig
 from discovery.errors import Refused
 from discovery.identity import Identity, id_text
 from discovery.links import Login
+from discovery.links.key_proof import make_proof
 from discovery.member import Addr
+from discovery.rpc import to_wire
 from discovery.sshkey import pub_fingerprint
 from tests.sim.access.clock import START_S
 from tests.sim.access.model import Grant, Machine, Mesh, Model, Node, Operator
@@ -51,6 +54,7 @@ class Checks:
             self._check_no_defects(node)
             if node.is_connected:
                 self._check_member_logins(node)
+                self._check_vouching(node)
                 self._check_invitations(node)
             if node.is_console:
                 self._check_console_runs_nothing(node)
@@ -98,6 +102,19 @@ class Checks:
                 assert not is_accepted, f"{node} accepts {other} as a member"
             elif other.is_connected and other is not node:
                 assert is_accepted, f"{node} refuses {other} as a member"
+
+    def _check_vouching(self, node: Node) -> None:
+        """A colleague's `qd` asks this node about the proof that it got from another node."""
+        vouch = self._world.running[node].components.workload.access.vouching.methods()[VOUCH.name]
+        session_id = b"a session"
+        for other, key in self._world.node_keys.items():
+            proof = make_proof(self._stored_mesh_keys(other), "server", session_id)
+            request = to_wire(VouchRequest(key.id.to_bytes(8, "big"), session_id, proof))
+            is_member = to_wire(self._world.loop.run_until_complete(vouch(None, request)))["is_member"]
+            if other.is_locked_out or other.mesh is not node.mesh:
+                assert not is_member, f"{node} vouches for {other}"
+            elif other.is_connected:
+                assert is_member, f"{node} doesn't vouch for {other}"
 
     # --- other ways in
 

@@ -42,6 +42,7 @@ class Network:
         self.loop = loop
         self.ports: dict[Addr, Port] = {}
         self.file_numbers = itertools.count(1)
+        self._sessions = itertools.count(1)
 
     def install(self, patch: pytest.MonkeyPatch) -> None:
         for module in MODULES_THAT_DIAL:
@@ -88,7 +89,9 @@ class Network:
             public_line(host_key.pub),
             proves_mesh_key=shares_mesh_key,
         )
-        client_end, server_end = _Wire(), _Wire()
+        session_id = next(self._sessions).to_bytes(8, "big")
+        client_end = _Wire(session_id)
+        server_end = _Wire(session_id)
         client = Link(client_end, host, addr, methods or {}, Limits(), Counter(), dialled=True)
         server = Link(server_end, login, OFFICE, listener.methods, Limits(), Counter(), dialled=False)
         client_end.peer = server
@@ -143,6 +146,12 @@ class _Wire:
     """One direction of a connection; see `discovery.links.link.Wire`."""
 
     peer: Link
+
+    def __init__(self, session_id: bytes) -> None:
+        self._session_id = session_id
+
+    def session_id(self) -> bytes:
+        return self._session_id
 
     def write(self, data: bytes | bytearray) -> None:
         asyncio.get_running_loop().call_soon(self._deliver, bytes(data))

@@ -100,3 +100,8 @@ def test_limit_of_hosts_never_drops_one_with_a_login(monkeypatch: pytest.MonkeyP
     monkeypatch.setattr("tui.keys.known_hosts.WITHOUT_LOGIN_MAX", 1)
     hosts = [host("a"), host("b"), host("c", login=LOGIN)]
     assert merge_node_list(hosts, host("a"), [row(name) for name in "abc"]) == [hosts[0], hosts[2]]
+
+
+def test_list_without_other_hosts_removes_only_the_nodes_that_the_mesh_removed():
+    hosts = [host("a"), host("b"), host("c")]
+    assert merge_node_list(hosts, host("a"), [row("a")], [host("b").id]) == [host("a"), host("c")]
