@@ -175,7 +175,7 @@ class LinkAuth:
             self._unknown_nodes[key_fingerprint] = node_id(pub)
             return None
         needs_proof = kind == "member" and supports(member.record, PROVEN_LOGINS)
-        return Login(kind, member.id, pub, key_fingerprint, None, key_line, proves_mesh_key=needs_proof)
+        return Login(kind, member.id, pub, key_fingerprint, None, key_line, must_prove_mesh_key=needs_proof)
 
     def on_link(self, link: Link) -> None:
         """Handles a newly authenticated SSH connection.

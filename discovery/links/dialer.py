@@ -183,7 +183,7 @@ async def dial(
     `methods` has the handlers for the peer's calls. `sock` is an already connected socket to use.
 
     With `mesh_keys`, both ends of a member's login must prove one of these keys. For any other login,
-    `link.login.proves_mesh_key` says whether the server did.
+    `link.login.has_proven_mesh_key` says whether the server did.
 
     With `timeout_per_step`, the timeout restarts after the key exchange and after the login, so that a slow host that
     makes progress isn't dropped. It pauses while a hardware key waits for a touch, which `on_touch_needed` announces.
@@ -344,7 +344,7 @@ async def _open_link(
         fingerprint(client.presented_key),
         None,
         key_line(client.presented_key),
-        proves_mesh_key=client.has_proof,
+        has_proven_mesh_key=client.has_proof,
     )
     session = ClientSession()
     chan: Any

@@ -39,6 +39,11 @@ def is_valid_proof(proof: str, mesh_keys: Sequence[bytes], side: Side, session_i
     return any(hmac.compare_digest(theirs, ours) for theirs in offered for ours in expected)
 
 
+def has_key_expired(keys_before: Sequence[bytes], keys_now: Sequence[bytes]) -> bool:
+    """Returns True if a mesh key has expired in the meantime. An earlier proof may have used only that key."""
+    return not set(keys_before).issubset(keys_now)
+
+
 def split_username(username: str) -> tuple[str, str]:
     """Returns (name, proof) of an SSH username. Only a member's username can have a proof."""
     name, _, proof = username.partition(":")

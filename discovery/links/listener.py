@@ -404,7 +404,7 @@ class _LoginConnection(asyncssh.SSHServerConnection):
             return True
         mesh_keys = self.listener.mesh_keys()
         is_proven = key_proof.is_valid_proof(client_proof, mesh_keys, "client", self._session_id)
-        if login.proves_mesh_key and not is_proven:
+        if login.must_prove_mesh_key and not is_proven:
             self._denial_code = key_proof.WRONG_PROOF if client_proof else key_proof.MISSING_PROOF
             return False
         self.send_auth_banner(

@@ -73,4 +73,4 @@ async def _proves_mesh_key(home: Home, mesh: str, node: str, addr: Addr) -> bool
         logger.debug("agent %s: can't be verified: %s", node, error)
         return False
     await link.close()
-    return link.login.proves_mesh_key and reaches_node(link, node)
+    return link.login.has_proven_mesh_key and reaches_node(link, node)

@@ -28,6 +28,7 @@ from discovery.gossip_pool import GossipPool
 from discovery.identity import Identity
 from discovery.levels import PROVEN_LOGINS, supports
 from discovery.links import Handler, Link
+from discovery.links.key_proof import has_key_expired
 from discovery.member import Addr, Member, addr_text
 from discovery.rpc import Method, Request, Response
 from discovery.swim import SendOverLink
@@ -159,8 +160,8 @@ class ConnectionPool:
 
         A thief could otherwise delay the link until a lock-out has passed, and then rejoin over that link.
         """
-        has_key_expired = not set(keys_before_dial).issubset(self.mesh_keys())
-        if has_key_expired and link.login.node not in self._pool.swim.members:
+        is_member = link.login.node in self._pool.swim.members
+        if not is_member and has_key_expired(keys_before_dial, self.mesh_keys()):
             link.abort()
             raise Unreachable(f"{addr_text(link.addr)}: no longer a member")
 

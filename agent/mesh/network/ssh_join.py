@@ -26,6 +26,7 @@ from discovery.gossip_pool import GossipPool
 from discovery.identity import Identity
 from discovery.levels import PROVEN_LOGINS, supports
 from discovery.links import Handler, Link, Login, dial
+from discovery.links.key_proof import has_key_expired
 from discovery.links.ssh_channel import to_asyncssh_key as ssh_key
 from discovery.member import Addr, Member, addr_text
 from discovery.swim import SshHello, Tombstone
@@ -44,7 +45,7 @@ def derive_login_key(secret: bytes, mesh: str) -> Identity:
 
 
 async def dial_with_mesh_keys(addr: Addr, mesh: str, mesh_keys: Sequence[bytes], timeout_s: float) -> Link:
-    """Logs in to whichever machine responds at `addr`. `link.login.proves_mesh_key` says whether it has one of the keys."""
+    """Logs in to whichever machine responds at `addr`. Check `link.login.has_proven_mesh_key` before trusting it."""
     login_keys = [ssh_key(derive_login_key(secret, mesh)) for secret in mesh_keys]
     return await dial(
         addr, identity=login_keys, username="knock", expect_pub=None, mesh_keys=mesh_keys, timeout_s=timeout_s
@@ -102,7 +103,7 @@ class SshJoin:
             if not await self._is_trusted(link):
                 logger.debug("ignoring %s, which didn't prove a valid mesh key", addr_text(effect.addr))
                 return
-            if not set(mesh_keys).issubset(self._ring.secrets()):
+            if has_key_expired(mesh_keys, self._ring.secrets()):
                 logger.debug("ignoring %s, because a mesh key has just expired", addr_text(effect.addr))
                 return
             logger.debug("joining through %s over SSH", addr_text(effect.addr))
@@ -128,7 +129,7 @@ class SshJoin:
     async def _is_trusted(self, link: Link) -> bool:
         """Returns True if the machine that responded on this link may be a member."""
         login = link.login
-        if login.proves_mesh_key:
+        if login.has_proven_mesh_key:
             return True
         if _is_older_node(login, self._pool.swim.members):
             return True  # as in every login, the node key identifies an older member

@@ -294,7 +294,7 @@ def test_login_carries_the_limits_of_its_line_and_append_gets_no_console(world: 
 def test_only_an_older_member_logs_in_without_the_mesh_key(world: World, level, needs_proof) -> None:
     record = SimpleNamespace(pub=KEY.pub, level=level, back_within_s=None, fresh=None)
     world.members[KEY_ID] = SimpleNamespace(id=KEY_ID, record=record)
-    assert world.logins.authorise(KEY.pub_openssh(), "member", PEER).proves_mesh_key == needs_proof
+    assert world.logins.authorise(KEY.pub_openssh(), "member", PEER).must_prove_mesh_key == needs_proof
 
 
 def test_link_of_a_member_that_was_removed_after_its_login_is_closed(world: World) -> None:

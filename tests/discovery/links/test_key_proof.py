@@ -16,7 +16,7 @@ FULL_RING = [bytes([number]) for number in range(OLD_KEYS_MAX + 2)]
 
 
 def admit_with_proof(key_line, username, addr):
-    return msgspec.structs.replace(admit_client(key_line, username, addr), proves_mesh_key=True)
+    return msgspec.structs.replace(admit_client(key_line, username, addr), must_prove_mesh_key=True)
 
 
 @pytest.mark.parametrize(
@@ -27,7 +27,7 @@ def test_one_shared_mesh_key_opens_the_link(client_keys, server_keys):
     async def run():
         async with listening(authorise=admit_with_proof, mesh_keys=server_keys) as (_, addr):
             link = await dial_as_client(addr, mesh_keys=client_keys)
-            assert link.login.proves_mesh_key
+            assert link.login.has_proven_mesh_key
             await link.close()
 
     asyncio.run(run())

@@ -75,7 +75,7 @@ class Network:
             raise Refused("host_key", f"{addr} has a different host key")
         login = listener.authorise(_offered_line(identity), username, OFFICE)
         shares_mesh_key = not set(mesh_keys).isdisjoint(listener.mesh_keys())
-        if login is None or (login.proves_mesh_key and not shares_mesh_key):
+        if login is None or (login.must_prove_mesh_key and not shares_mesh_key):
             raise Refused("login", f"{addr} does not accept the key")
         if username == "member" and mesh_keys and not shares_mesh_key:
             raise Refused("host_key", f"{addr} has no valid mesh key")
@@ -87,7 +87,7 @@ class Network:
             pub_fingerprint(host_key.pub),
             None,
             public_line(host_key.pub),
-            proves_mesh_key=shares_mesh_key,
+            has_proven_mesh_key=shares_mesh_key,
         )
         session_id = next(self._sessions).to_bytes(8, "big")
         client_end = _Wire(session_id)
