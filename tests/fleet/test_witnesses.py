@@ -18,6 +18,7 @@ from tests.fleet.machines import (
     Site,
     address,
     lock_out,
+    wait_for_host_cards,
     wait_for_members,
     wait_for_role,
 )
@@ -26,8 +27,10 @@ from tests.stored.releases import code_of
 from tests.waiting import wait_until
 from tui.client.any_host import attach_any
 from tui.client.witnesses import Votes
+from tui.deploy.membership import Membership
 from tui.keys.known_agents import KnownAgents
 from tui.keys.known_hosts import KnownHosts
+from tui.ops.scope import Scope
 
 pytestmark = pytest.mark.fleet
 
@@ -115,6 +118,41 @@ def test_stolen_host_cannot_replace_the_witnesses(site: Site) -> None:
     assert sorted(known_names(colleague)) == ["db-1", "web-1"]
 
 
+def test_hosts_that_a_lock_out_left_out_cannot_outvote_the_remaining_host(site: Site) -> None:
+    web_1, stolen = site.deploy("web-1", "web-2")
+    copy = site.copy(stolen)
+    extras = [copy.start_node(name, *PATIENT, peers=[web_1.own]) for name in ("extra-1", "extra-2")]
+    wait_for_members(web_1.own, stolen.own, *extras)
+    for extra in extras:
+        wait_for_host_cards(extra)
+    wait_for_host_cards(web_1.own)
+    lock_out(site.desk, "forget", "web-2")
+
+    assert set_secret(site.desk).returncode == 0
+    assert web_1.has_secret(VALUE)
+
+    web_1.own.stop()
+    assert set_secret(site.desk).returncode != 0
+    assert not copy.has_secret(VALUE)
+
+
+def test_deploy_takes_no_keys_from_a_rejected_host(site: Site) -> None:
+    hosts = site.deploy("web-1", "web-2")
+    colleague = add_colleague(site, hosts)
+    steal(site, hosts[-1])
+
+    async def admit():
+        scope = Scope(colleague.files, None, MESH, None, False, {})
+        membership = Membership(scope, MESH)
+        try:
+            await membership.admission()
+        finally:
+            await membership.close()
+
+    with pytest.raises(Refused, match="rejected by .*; deploy any outdated host too"):
+        asyncio.run(admit())
+
+
 def test_workstation_on_the_thiefs_side_forwards_no_secret(site: Site) -> None:
     hosts = site.deploy("web-1", "web-2")
     web_1, stolen = hosts
@@ -169,7 +207,7 @@ def test_host_of_0_6_0_is_accepted_and_has_no_vote(site: Site, tmp_path) -> None
     async def votes_on(name):
         hosts = [host for host in KnownHosts(site.desk.files).of(MESH) if host.name == name]
         async with await attach_any(site.desk.files, hosts, None) as client:
-            return await client.witnesses.votes()
+            return await client.witnesses.collect_votes()
 
     assert asyncio.run(votes_on("older")) == Votes(accepting=["older", "web-1"])
     assert asyncio.run(votes_on("web-1")) == Votes(accepting=["web-1"])

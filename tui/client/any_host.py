@@ -32,6 +32,7 @@ from tui.client.routes import (
     OpenRoute,
     Relay,
     Route,
+    is_refusal,
     open_fastest_route,
     race_routes,
     routes_to,
@@ -47,6 +48,8 @@ RELAY_DELAY_S = 1.5
 RELAY_KEEPALIVE_S = 45.0
 """Interval of keepalive requests on a relayed connection. A relay closes a tunnel after 120 s without traffic."""
 NODE_LIST_TIMEOUT_S = 2.0
+VOTE_TIMEOUT_S = 8.0
+"""Limit of a vote during a connection attempt, so that a stalled witness doesn't make its mesh look unreachable."""
 
 
 class HostsUnreachable(Unreachable):
@@ -95,9 +98,9 @@ class HostClient(Client):
         opened = await self.route.open()
         return await opened.log_in(keys, username)
 
-    async def verify_agent(self) -> None:
+    async def verify_agent(self, without: Collection[str] = ()) -> None:
         if self.origin is Origin.STORED:
-            await self.witnesses.require_acceptance()
+            await self.witnesses.require_acceptance(without)
         elif self.origin is Origin.REPORTED:
             from tui.client.agent_trust import require_mesh_key
 
@@ -194,7 +197,7 @@ async def _open_route_or_relay(
     if routes:
         attempts.append(partial(open_fastest_route, routes, failures))
     # A mesh that has refused the key would refuse it through a relay, too.
-    was_refused = any(map(_is_refusal, failures.values()))
+    was_refused = any(map(is_refusal, failures.values()))
     if relay is not None and not was_refused:
         attempts.append(partial(relay.open, hosts))
     return await race_routes(attempts, RELAY_DELAY_S)
@@ -206,7 +209,7 @@ def _record_failed_login(
     """Adds `route` to `failures`. If the host rejected the operator, also adds the remaining routes to that host."""
     logger.debug("host %s: login via %s failed: %s", route.host.name, route.text, error)
     failures[route] = error
-    if _is_refusal(error):
+    if is_refusal(error):
         for other in remaining:
             if other.host == route.host:
                 failures[other] = error
@@ -271,18 +274,18 @@ async def _removed_ids(client: HostClient) -> list[str]:
 
 
 async def _wins_vote(client: HostClient) -> bool:
-    """Returns False if the witnesses' votes on the client's host are tied. Raises Refused if they reject the host."""
-    votes = await client.witnesses.votes()
+    """Returns False if the votes on the client's host are tied or too slow. Raises Refused if they reject the host."""
+    try:
+        async with asyncio.timeout(VOTE_TIMEOUT_S):
+            votes = await client.witnesses.collect_votes()
+    except TimeoutError:
+        logger.debug("host %s: its node list isn't stored, because a witness is slow", client.name)
+        return False
     if votes.is_outvoted:
         raise votes.refusal(client.route.host.name)
     if not votes.is_accepted:
         logger.debug("host %s: its node list isn't stored, because the votes on it are tied", client.name)
     return votes.is_accepted
-
-
-def _is_refusal(error: QuarterdeckError) -> bool:
-    """Returns True if the expected host rejected the login, so that another route to that host wouldn't help."""
-    return isinstance(error, Refused) and error.code not in ("host_key", "busy")
 
 
 def _connection_error(
@@ -291,7 +294,7 @@ def _connection_error(
     """Returns the error to report after all routes failed: a rejected login if there was any, else HostsUnreachable
     with the host names and the most informative failure."""
     for error in failures.values():
-        if _is_refusal(error):
+        if is_refusal(error):
             return error
 
     names = sorted({host.name for host in hosts})

@@ -254,19 +254,22 @@ async def _attach_resolved_node(
 ) -> Client:
     """Looks up the address of the node named `via` at the default agent, and connects to that node."""
     async with await _attach(home, None, None, operator_key, None, print_line) as default_client:
-        await default_client.verify_agent()  # its response decides which agent receives the command
         node = await default_client.resolve(via)
         rows = await default_client.nodes()
-    row = next((row for row in rows if row.id == node.get("id")), None)
-    if row is None or not row.addr:
-        raise Unreachable(f"{via}: its address is not known")
+        row = next((row for row in rows if row.id == node.get("id")), None)
+        if row is None or not row.addr:
+            raise Unreachable(f"{via}: its address is not known")
+        known_host = KnownHosts(home).with_id(row.id)
+        is_named_host = known_host is not None and (known_host.name.startswith(via) or row.id.startswith(via))
+        if not is_named_host:
+            # Only the default agent says that this is the node which the user named.
+            await default_client.verify_agent()
 
-    known_host = KnownHosts(home).with_id(row.id)
     if known_host is not None and not local_agents(home):
-        from tui.client.any_host import attach_any
+        from tui.client.any_host import Origin, attach_any
 
         advice = BEHIND_NAT if known_host.behind_nat else ""
-        return await attach_any(home, [known_host], operator_key, advice=advice)
+        return await attach_any(home, [known_host], operator_key, advice=advice, origin=Origin.NAMED)
 
     return await attach_address(
         home, parse_address(home, row.addr), operator_key, print_line, expect_id=row.id

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Sequence
 from typing import TYPE_CHECKING, Self, TypeVar, cast
 
 import msgspec
@@ -129,10 +129,10 @@ class Client:
         Without this check, a command could act on a similarly named host in another mesh.
         """
 
-    async def verify_agent(self) -> None:
+    async def verify_agent(self, without: Collection[str] = ()) -> None:
         """Raises Refused `unverified` if the agent may be an impostor. Call this before sending a secret.
 
-        An agent at an address that the user gave needs no verification.
+        The hosts whose ids are in `without` get no vote. An agent at an address that the user gave needs no verification.
         """
 
     async def fetch_progressively(

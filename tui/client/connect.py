@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import base64
 import logging
+from collections.abc import Collection
 from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -54,8 +55,8 @@ class LocalClient(Client):
 
         return Witnesses(self._home, self._operator_key, self)
 
-    async def verify_agent(self) -> None:
-        await self._witnesses.require_acceptance()
+    async def verify_agent(self, without: Collection[str] = ()) -> None:
+        await self._witnesses.require_acceptance(without)
 
 
 async def attach_entry(

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, TypeVar, cast
 
 from msgspec.structs import replace
@@ -168,9 +168,9 @@ class MultiMeshClient(Client):
     async def log_in_again(self, keys: Identity, username: str) -> Link:
         return await self._primary.log_in_again(keys, username)
 
-    async def verify_agent(self) -> None:
+    async def verify_agent(self, without: Collection[str] = ()) -> None:
         for client in self.mesh_clients():
-            await client.verify_agent()
+            await client.verify_agent(without)
 
     async def close(self) -> None:
         await self.connections.close()

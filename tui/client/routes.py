@@ -131,6 +131,11 @@ def routes_to(hosts: Sequence[KnownHost]) -> list[Route]:
     return direct[:DIRECT_ROUTES_MAX] + over_ssh[:SSH_ROUTES_MAX]
 
 
+def is_refusal(error: QuarterdeckError) -> bool:
+    """Returns True if the expected host rejected the login, so that another route to that host wouldn't help."""
+    return isinstance(error, Refused) and error.code not in ("host_key", "busy")
+
+
 async def is_agent_reachable_by_ssh(host: KnownHost) -> bool:
     """Returns True if the host's agent can be reached through the host's ssh login."""
     try:

@@ -10,7 +10,7 @@ import asyncio
 import logging
 import math
 import time
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -23,7 +23,7 @@ from discovery.rpc import Empty
 from discovery.wording import some_names
 from tui.client.client import CALL_TIMEOUT_S, Client
 from tui.client.connect import reaches_node
-from tui.client.routes import OpenRoute, open_fastest_route, routes_to
+from tui.client.routes import OpenRoute, Route, is_refusal, open_fastest_route, routes_to
 from tui.keys.known_hosts import KnownHost, KnownHosts
 from tui.keys.signers import login_keys
 
@@ -31,10 +31,15 @@ logger = logging.getLogger(__name__)
 
 VOTES_MAX = 5
 """Maximum number of hosts that vote. Each costs a login, except the connected host."""
+LOGINS_MAX = 8
+"""Maximum number of logins, including those at hosts that turn out to have no vote."""
 RESPONSE_TIMEOUT_S = 3.0
 """Time to wait for any further witness to respond."""
-VOTES_VALID_S = 30.0
-"""Time for which votes are reused, so that `qd import` doesn't collect them for every secret."""
+SSH_RESPONSE_TIMEOUT_S = 6.0
+"""The same for a mesh that this machine reaches through ssh logins."""
+ACCEPTANCE_VALID_S = 30.0
+"""Time for which an accepted agent stays accepted, so that `qd import` doesn't collect votes for every secret."""
+OWN_VOTE = "a lock-out on this machine"
 
 
 @dataclass
@@ -75,50 +80,74 @@ class Witnesses:
         self._home = home
         self._operator_key = operator_key
         self._client = client
-        self._votes = Votes()
-        self._votes_expire_at = -math.inf
+        self._accepted_until = -math.inf
 
-    async def require_acceptance(self) -> None:
+    async def require_acceptance(self, without: Collection[str] = ()) -> None:
         """Raises Refused `unverified` unless the votes accept the agent."""
-        votes = await self.votes()
+        if time.monotonic() < self._accepted_until:
+            return
+        votes = await self.collect_votes(without)
         if not votes.is_accepted:
             raise votes.refusal(self._client.name)
 
-    async def votes(self) -> Votes:
-        if time.monotonic() >= self._votes_expire_at:
-            self._votes = await self._collect_votes()
-            self._votes_expire_at = time.monotonic() + VOTES_VALID_S
-        return self._votes
+    async def collect_votes(self, without: Collection[str] = ()) -> Votes:
+        """Returns the votes of the known hosts, except those whose ids are in `without`."""
+        votes = Votes()
+        witnesses = []
+        # A workstation isn't a known host. It must not vote, because a lock-out leaves it on the thief's side.
+        for host in KnownHosts(self._home).of(self._client.mesh):
+            is_connected_host = reaches_node(self._client.link, host.id)
+            if is_connected_host and host.left_out:
+                votes.rejecting.append(OWN_VOTE)
+            elif is_connected_host:
+                votes.accepting.append(host.name)
+            elif not host.left_out and host.id not in without:
+                witnesses.append(host)
+        if witnesses:
+            await self._ask_witnesses(witnesses, votes)
+        if votes.is_accepted:
+            self._accepted_until = time.monotonic() + ACCEPTANCE_VALID_S
+        return votes
 
-    async def _collect_votes(self) -> Votes:
-        """Asks witnesses until the result is certain, or no further witness responds.
+    async def _ask_witnesses(self, witnesses: Sequence[KnownHost], votes: Votes) -> None:
+        """Adds to `votes` until the result is certain, or no further witness responds.
 
         A witness has no vote if it is unreachable, refuses the login, or is older than 0.7.0. Otherwise an outage
         would keep the operator from adding a contact.
         """
-        link = self._client.link
-        hosts = KnownHosts(self._home).of(self._client.mesh)
-        remaining = [host for host in hosts if not reaches_node(link, host.id)]
-        # A known host votes for itself. A workstation has no vote, because a lock-out leaves it on the thief's side.
-        votes = Votes(accepting=[host.name for host in hosts if reaches_node(link, host.id)])
-        if not remaining:
-            return votes
-
-        evidence = await request_proof(link)
+        evidence = await request_proof(self._client.link)
         keys = await login_keys(self._home, self._operator_key)
-        while not votes.is_decided(len(remaining)):
-            opened = await _reach_any(remaining)
+        routes = routes_to(witnesses)
+        for _ in range(LOGINS_MAX):
+            if votes.is_decided(len({route.host for route in routes})):
+                return
+            opened = await self._open_any(routes)
             if opened is None:
-                break
+                return
             witness = opened.route.host
-            remaining.remove(witness)
-            is_member = await _ask(opened, evidence, keys)
-            logger.debug("witness %s: its vote on %s is %s", witness.name, self._client.name, is_member)
-            if is_member is True:
-                votes.accepting.append(witness.name)
-            elif is_member is False:
-                votes.rejecting.append(witness.name)
-        return votes
+            try:
+                is_member = await _ask(opened, evidence, keys)
+            except QuarterdeckError as error:
+                if isinstance(error, Refused) and error.code == "signing":
+                    raise  # the operator didn't touch the key, which says nothing about the witness
+                logger.debug("witness %s: no vote via %s: %s", witness.name, opened.route.text, error)
+                if not is_refusal(error):
+                    routes.remove(opened.route)
+                    continue
+            else:
+                logger.debug("witness %s: accepts %s: %s", witness.name, self._client.name, is_member)
+                voters = votes.accepting if is_member else votes.rejecting
+                voters.append(witness.name)
+            routes = [route for route in routes if route.host != witness]
+
+    async def _open_any(self, routes: Sequence[Route]) -> OpenRoute | None:
+        needs_ssh = any(host.through_ssh for host in KnownHosts(self._home).of(self._client.mesh))
+        try:
+            async with asyncio.timeout(SSH_RESPONSE_TIMEOUT_S if needs_ssh else RESPONSE_TIMEOUT_S):
+                return await open_fastest_route(routes, {})
+        except (Unreachable, TimeoutError):
+            logger.debug("no further witness responds")
+            return None
 
 
 async def request_proof(link: Link) -> VouchRequest:
@@ -132,28 +161,9 @@ async def request_proof(link: Link) -> VouchRequest:
     return VouchRequest(link.login.node.to_bytes(8, "big"), link.session_id, proof)
 
 
-async def _reach_any(hosts: Sequence[KnownHost]) -> OpenRoute | None:
-    routes = routes_to(hosts)
-    if not routes:
-        return None
+async def _ask(opened: OpenRoute, evidence: VouchRequest, keys: Sequence[Any]) -> bool:
+    link = await opened.log_in(keys, "op")
     try:
-        async with asyncio.timeout(RESPONSE_TIMEOUT_S):
-            return await open_fastest_route(routes, {})
-    except (Unreachable, TimeoutError):
-        logger.debug("none of the %d remaining witnesses responds", len(hosts))
-        return None
-
-
-async def _ask(opened: OpenRoute, evidence: VouchRequest, keys: Sequence[Any]) -> bool | None:
-    """Returns a witness's vote, or None if it has none."""
-    try:
-        link = await opened.log_in(keys, "op")
-        try:
-            return (await link.call(VOUCH, evidence, CALL_TIMEOUT_S)).is_member
-        finally:
-            await link.close()
-    except QuarterdeckError as error:
-        if isinstance(error, Refused) and error.code == "signing":
-            raise  # the operator didn't touch the key, which says nothing about the witness
-        logger.debug("witness %s: %s", opened.route.host.name, error)
-        return None
+        return (await link.call(VOUCH, evidence, CALL_TIMEOUT_S)).is_member
+    finally:
+        await link.close()

@@ -65,6 +65,8 @@ class MeshMembership:
         """The hosts being deployed or removed whose agent is running, by node name."""
         self._avoided: set[str] = set()
         """Ids of the nodes that must not supply keys or state, until they are repaired."""
+        self._deployed_ids: set[str] = set()
+        """Ids of the nodes that the hosts being deployed had before this command."""
         self._survey = MeshSurvey()
         self._is_unreachable = False
         """True if no agent responded and none was started since, so further connection attempts are skipped."""
@@ -153,6 +155,7 @@ class MeshMembership:
         `hosts` are the hosts being deployed. Any of them that lacks the list of the mesh's initial operators is
         excluded too.
         """
+        self._deployed_ids = {host.node for host in hosts if host.node is not None}
         for host in hosts:
             if host.node is not None and host.lacks_genesis:
                 logger.debug("%s: avoided, because it can't admit hosts without a genesis", host.name)
@@ -218,6 +221,7 @@ class MeshMembership:
             bundle = local_join_bundle(home, self.mesh)
         else:
             client = await self.client()
+            await self._verify_inviter(client)
             bundle = await fetch_join_bundle(self._scope, client)
             signer = await self._scope.signer()
             trusted = trusted_first_keys(home, self.mesh, signer.fingerprint)
@@ -227,6 +231,19 @@ class MeshMembership:
                 update_own_keys(home, self.mesh, bundle)
         seeds = list(dict.fromkeys([*read_seeds(home, self.mesh)[: SEEDS_MAX // 2], *bundle.seeds]))
         return msgspec.json.encode(msgspec.structs.replace(bundle, seeds=seeds[:SEEDS_MAX]))
+
+    async def _verify_inviter(self, client: Client) -> None:
+        """Raises Refused `unverified` if other hosts reject the agent. A new host would otherwise vote for a thief."""
+        # An outdated host rejects every current one, so it can't vote on its own repair.
+        repaired_ids = self._avoided & self._deployed_ids
+        try:
+            await client.verify_agent(without=repaired_ids)
+        except Refused as error:
+            if error.code != "unverified":
+                raise
+            problem = error.sentence.partition(";")[0]
+            advice = "deploy any outdated host too, or run `qd nodes --via HOST` with a host that you trust"
+            raise Refused(error.code, f"{problem}; {advice}") from error
 
     async def rows(self) -> list[ListedNode]:
         """Returns all nodes that the mesh knows, missing ones included."""

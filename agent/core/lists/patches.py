@@ -77,7 +77,7 @@ class ListedPatches(Listed, frozen=True, kw_only=True):
     restart_forecast: Annotated[
         list[PlannedRestart] | None,
         Doc(
-            "predicted restarts, one per `unit`. `security` is true if security fixes alone require the restart. "
+            "predicted restarts, one per `unit`. `security` is true if `qd patch --security` also needs the restart. "
             "`spared` says why `qd patch` would skip the unit"
         ),
     ] = None

@@ -362,7 +362,7 @@ CLIENT_OPTIONS: tuple[Option, ...] = (
     Option(
         "attach",
         parse.text,
-        "Connect to the agent at this address. Otherwise, the console may join your mesh as a temporary node.",
+        "Connect to the agent at this address. Without this option, the console can start a temporary node.",
         metavar="HOST[:PORT]",
     ),
     Option(

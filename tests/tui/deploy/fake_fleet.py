@@ -147,6 +147,9 @@ class FakeClient(contextlib.AbstractAsyncContextManager["FakeClient"]):
     async def __aexit__(self, *_: object) -> None:
         await self.close()
 
+    async def verify_agent(self, without: object) -> None:
+        """Accepts the agent. `tests/fleet/test_witnesses.py` tests the votes."""
+
     async def nodes(self, mesh: str) -> list[ListedNode]:
         return [decode_node(row) for row in self._node_rows()]
 

@@ -71,6 +71,7 @@ class Agent:
         self.rows = [row(1), row(2)]
         self.greetings: list[Any] = []
         self.act = AsyncMock(return_value=result("done"))
+        self.verify_agent = AsyncMock()
 
     async def nodes(self, mesh: str) -> list[ListedNode]:
         return [decode_node(row) for row in self.rows]

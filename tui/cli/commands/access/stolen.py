@@ -326,6 +326,7 @@ async def _replace_mesh_key(
     remaining = await session.replace_mesh_key(
         [host.id for host in plan.hosts], {*theft.hosts, *own_consoles}
     )
+    KnownHosts(scope.home).leave_out_others(report["mesh"], remaining)
     failed = [host for host in plan.hosts if host.id not in remaining]
     plan.offline.extend(failed)
     report["left_out"] += _names(failed)

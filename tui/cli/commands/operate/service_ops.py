@@ -40,7 +40,7 @@ logger = logging.getLogger(__name__)
 POLL_INTERVAL_S = 0.1
 MIN_UPTIME_S = 1.5
 """Uptime after which --wait counts a daemon as running, because a daemon that crashes at startup also runs briefly."""
-WAIT_HELP = "State to wait for, up to --timeout: running or stopped."
+WAIT_HELP = "Wait until the service is running or stopped."
 
 names_argument = click.argument(
     "names", nargs=-1, required=True, metavar="NODE/NAME...", shell_complete=service_names
