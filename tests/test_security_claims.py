@@ -172,7 +172,7 @@ CANNOT: dict[str, dict[str, list[str]]] = {
             "fleet/test_stolen_commands.py::test_copy_of_the_folder_can_use_every_command_before_and_none_afterwards",
         ],
         "obtain a new secret or mesh key from a host": [STOLEN_HOST, STOLEN_KEY],
-        "Obtain a new secret from `qd`": [
+        "Obtain a new secret from `qd`, unless the thief [wins the vote](#how-qd-verifies-a-host)": [
             "fleet/test_witnesses.py::test_stolen_host_gets_no_secret_from_a_colleague",
             "fleet/test_witnesses.py::test_stolen_host_cannot_replace_the_witnesses",
             "fleet/test_witnesses.py::test_workstation_on_the_thiefs_side_forwards_no_secret",

@@ -27,7 +27,7 @@ from tests.stored.releases import code_of
 from tests.waiting import wait_until
 from tui.client.any_host import attach_any
 from tui.client.witnesses import Votes
-from tui.deploy.membership import Membership
+from tui.deploy.membership import MeshMembership
 from tui.keys.known_agents import KnownAgents
 from tui.keys.known_hosts import KnownHosts
 from tui.ops.scope import Scope
@@ -143,13 +143,13 @@ def test_deploy_takes_no_keys_from_a_rejected_host(site: Site) -> None:
 
     async def admit():
         scope = Scope(colleague.files, None, MESH, None, False, {})
-        membership = Membership(scope, MESH)
+        membership = MeshMembership(scope, MESH)
         try:
             await membership.admission()
         finally:
             await membership.close()
 
-    with pytest.raises(Refused, match="rejected by .*; deploy any outdated host too"):
+    with pytest.raises(Refused, match=r"rejected by .*; deploy any outdated host too"):
         asyncio.run(admit())
 
 

@@ -16,7 +16,7 @@ from discovery.errors import QuarterdeckError, Refused
 from discovery.links import Link
 from discovery.links.key_proof import is_valid_proof
 from discovery.member import Addr, addr_text
-from tui.client.connect import reaches_node
+from tui.client.client import reaches_node
 from tui.client.witnesses import request_proof
 from tui.keys.known_hosts import KnownHost, KnownHosts
 

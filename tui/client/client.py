@@ -37,7 +37,7 @@ from agent.core.unanswered import Unanswered
 from agent.mesh.network.link_silence import wait_until_silent
 from agent.process.home import RunEntry
 from discovery.errors import QuarterdeckError, Refused, RemoteError, Unreachable
-from discovery.identity import Identity
+from discovery.identity import Identity, id_text
 from discovery.levels import LOCK_OUTS, SKIPPED_CHANGES, supports, too_old, with_upgrade_advice
 from discovery.links import Link, dial
 from discovery.rpc import Empty, Method, Request, Response, StreamMethod
@@ -66,6 +66,11 @@ OP_TIMEOUT_S = 65.0
 STREAM_PROBE_S = 2.0
 """Time without data after which the agent of an open stream is probed."""
 AUDIT_ROWS_MAX = 1_000_000
+
+
+def reaches_node(link: Link, node: str) -> bool:
+    """Returns True if the link's host key belongs to the node with this id. The id in `hello` is only a claim."""
+    return link.login.node is not None and id_text(link.login.node) == node
 
 
 class Client:

@@ -16,12 +16,11 @@ from typing import TYPE_CHECKING, Any
 from agent.core.api.nodes import HELLO, Hello
 from agent.process.home import Home, RunEntry, read_identity
 from discovery.errors import QuarterdeckError, Refused, Unreachable
-from discovery.identity import id_text
 from discovery.links import Link, dial
 from discovery.member import Addr, addr_text
 from discovery.rpc import Empty
 from discovery.sshkey import pub_fingerprint
-from tui.client.client import Client, PrintLine
+from tui.client.client import Client, PrintLine, reaches_node
 from tui.keys.known_agents import KnownAgents, changed_key_message
 
 if TYPE_CHECKING:
@@ -117,11 +116,6 @@ async def attach_address(
             f"{addr_text(addr)}: first connection; its host key {pub_fingerprint(host_key)} is stored in {pins.path}"
         )
     return client
-
-
-def reaches_node(link: Link, node: str) -> bool:
-    """Returns True if the link's host key belongs to the node with this id. The id in `hello` is only a claim."""
-    return link.login.node is not None and id_text(link.login.node) == node
 
 
 async def _open(

@@ -21,8 +21,7 @@ from discovery.errors import QuarterdeckError, Refused, Unreachable
 from discovery.links import Link
 from discovery.rpc import Empty
 from discovery.wording import some_names
-from tui.client.client import CALL_TIMEOUT_S, Client
-from tui.client.connect import reaches_node
+from tui.client.client import CALL_TIMEOUT_S, Client, reaches_node
 from tui.client.routes import OpenRoute, Route, is_refusal, open_fastest_route, routes_to
 from tui.keys.known_hosts import KnownHost, KnownHosts
 from tui.keys.signers import login_keys
