@@ -17,6 +17,8 @@ def root(tmp_path, monkeypatch):
     monkeypatch.setattr(
         os, "uname", lambda: os.uname_result(("Linux", "a", "6.1.0-9-amd64", "#1 Debian 6.1.27-1", ""))
     )
+    # In a container, the real process 1 can have started later than the virtual clock's time.
+    monkeypatch.setattr(reboot_need, "read_process", lambda path, pid: None)
     for folder in ("boot", "run/systemd"):
         (tmp_path / folder).mkdir(parents=True)
     (tmp_path / "boot/vmlinuz-6.1.0-10-amd64").touch()
