@@ -113,8 +113,8 @@ class DaemonSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     after: list[Name] = []
     """Daemons that must be healthy on the same node before this one starts."""
     health: HealthCheck | None = None
-    """A health check: one of `exec`, `tcp` and `http`. Default: what the daemon reports itself, or a container's own
-    check."""
+    """A health check: one of `exec`, `tcp` and `http`. Default: the status that the daemon sends, or a container's
+    own check."""
     readiness: Literal["exec", "sd_notify", "none"] = "exec"
     """With `sd_notify`, the daemon is ready when it sends READY=1. Otherwise, it is ready once started. `none` also
     disables sd_notify status and watchdog messages."""
