@@ -17,6 +17,7 @@ from tests.hosts.downloads import ROOT
 from tests.hosts.nspawn_hosts import USER, HostNetwork, NspawnHost
 from tests.hosts.operator_machine import Operator, build_wheel
 from tests.waiting import wait_until
+from tui.deploy.version_trial import COMPILE_TIMEOUT_S, UPDATE_COMMAND_TIMEOUT_S, UPGRADE_TIMEOUT_S
 
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(1800)]
 
@@ -145,8 +146,11 @@ def test_trial_that_is_cut_short_by_the_line_or_the_plug_ends_with_the_version_b
             hosts[1].begin()
             hosts[1].wait()
         wait_until(lambda: operator.sees("web-2"), "it is back", 120)
+        # Without its ssh connection, the host still runs all steps of the upgrade before it rolls back.
         wait_until(
-            lambda: hosts[1].ssh("readlink /opt/quarterdeck/current").stdout == before, "by itself", 60
+            lambda: hosts[1].ssh("readlink /opt/quarterdeck/current").stdout == before,
+            "the host has rolled back",
+            COMPILE_TIMEOUT_S + UPDATE_COMMAND_TIMEOUT_S + UPGRADE_TIMEOUT_S,
         )
 
 
