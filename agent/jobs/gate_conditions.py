@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from agent.host.services.service import HealthCheck
@@ -15,6 +15,7 @@ HEALTHY_VALUES = (None, "healthy")
 """Health values that count as healthy. None means that the daemon doesn't report its health."""
 MIGRATED = "migrated"
 """State of a guest that now belongs to another host."""
+NOT_READ = "not read"
 
 
 class SeenService(NamedTuple):
@@ -63,6 +64,29 @@ class UnmetCondition(NamedTuple):
     """Description that follows the name in a message, such as `not running`."""
     settling: bool = False
     """True if nothing is broken, and the service only needs more uptime or its next health check."""
+
+    @property
+    def is_read_failure(self) -> bool:
+        # This isn't a field, because hosts of other versions decode these tuples.
+        return self.detail.startswith(NOT_READ)
+
+
+def read_failure(source: str, reason: object) -> UnmetCondition:
+    """Returns the condition for a source, such as systemd, whose state is unknown."""
+    return UnmetCondition(source, f"{NOT_READ} ({reason})")
+
+
+def with_last_findings(
+    unmet: Sequence[UnmetCondition], previous: Sequence[UnmetCondition]
+) -> list[UnmetCondition]:
+    """Returns the conditions of the latest poll. If that poll has only read failures, adds the findings of `previous`.
+
+    A poll stops at a source that it can't read, so it doesn't show that an earlier finding is resolved.
+    """
+    if not all(condition.is_read_failure for condition in unmet):
+        return list(unmet)
+    findings = [condition for condition in previous if not condition.is_read_failure]
+    return [*findings, *unmet]
 
 
 class Expectation(NamedTuple):

@@ -33,6 +33,7 @@ from agent.jobs.gate_conditions import (
     find_stranded,
     find_unmet,
     has_settled,
+    read_failure,
     unsettled_text,
 )
 from agent.jobs.service_scan import find_idle_units, read_lifetimes, read_recent_log, scan_services
@@ -82,7 +83,7 @@ class HealthGate:
             # Support units are systemd mounts, sockets, timers and paths.
             support_units = await active_support_units() if units else []
         except (OSError, Refused, Unreachable) as error:
-            return [UnmetCondition("systemd", f"not read ({error})")]
+            return [read_failure("systemd", error)]
 
         daemons = _names_of_kind(active, "daemon")
         responses = await self._request_daemons(batch) if daemons else Responses()
@@ -90,7 +91,7 @@ class HealthGate:
             return [UnmetCondition(name, "not responding") for name in sorted(responses.missing.silent)]
         checks = await self._checks.up_urls()
         if checks is None:
-            return [UnmetCondition("checks", f"not read ({NO_AGGREGATOR})")]
+            return [read_failure("checks", NO_AGGREGATOR)]
 
         # 0 and None: a healthy copy needs no minimum uptime, except STABLE_RUN_MS if the copy has crashed before.
         copies_elsewhere = _count_daemons(responses, 0, None, STABLE_RUN_MS)
@@ -380,7 +381,7 @@ async def _compare_with_baseline(
         try:
             unmet += await broken_support_units(state.support_units)
         except (OSError, Refused, Unreachable) as error:
-            unmet.append(UnmetCondition("systemd", f"not read ({error})"))
+            unmet.append(read_failure("systemd", error))
     logger.debug("health gate of job %s waits for: %s", state.job, [condition.name for condition in unmet])
     return unmet
 

@@ -17,7 +17,7 @@ from agent.context.node_context import NodeContext
 from agent.core.lists.patches import kept_back_texts
 from agent.core.ops.job_args import PatchArgs
 from agent.exec.remote_command import CommandRecord, RemoteCommand
-from agent.jobs.gate_conditions import UnmetCondition
+from agent.jobs.gate_conditions import UnmetCondition, read_failure
 from agent.jobs.host_reboot import run_quietly
 from agent.jobs.job_state import PACKAGES_CHARS
 from agent.jobs.turn_state import COMMAND_FOLDER, TurnFailed, TurnState
@@ -106,7 +106,7 @@ class PatchTurn:
         self.restartable = found.restartable
         if found.warning and found.warning not in (self._state.remark or ""):
             self._state.remark = join_messages(found.warning, self._state.remark)
-        return [UnmetCondition("its units", f"not read ({found.error})")] if found.error else []
+        return [read_failure("its units", found.error)] if found.error else []
 
     async def restart_units(self, save_state: Callable[[], Awaitable[None]]) -> None:
         """Restarts the outdated units that are safe to restart. A failed restart is left for the health gate to

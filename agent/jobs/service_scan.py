@@ -21,7 +21,7 @@ from agent.host.services.service import EXITED, USER_SEPARATOR, FoundService, He
 from agent.host.services.systemd.systemd_dbus import open_systemd
 from agent.host.services.systemd.unit_lifetime import Lifetime, is_idle, read_lifetime
 from agent.host.services.systemd.user_units import USER_SOURCE, find_named_buses
-from agent.jobs.gate_conditions import MIGRATED, SeenService, UnmetCondition, has_settled
+from agent.jobs.gate_conditions import MIGRATED, SeenService, UnmetCondition, has_settled, read_failure
 from agent.process.masking import Source, mask
 from agent.process.system.cause_line import LINES_READ, cause_line
 from discovery.error_log import log_and_ignore
@@ -58,11 +58,7 @@ async def scan_services(host: HostServices, baseline: Collection[str] = ()) -> S
     ]
     if any(key.startswith("guest:") for key in baseline):
         services += [SeenService("guest", guest_id, MIGRATED) for guest_id in host.moved_guests()]
-    unread = [
-        UnmetCondition(each.source, f"not read ({each.reason})")
-        for each in report.unread
-        if not each.is_absent
-    ]
+    unread = [read_failure(each.source, each.reason) for each in report.unread if not each.is_absent]
     return ServiceScan(services, unread)
 
 

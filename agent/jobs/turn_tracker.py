@@ -14,7 +14,7 @@ from agent.chain.admin.admin_state import Job
 from agent.chain.journal.effects import record_effect
 from agent.context.node_context import NodeContext
 from agent.core.ops.job_args import SHORT_CHARS
-from agent.jobs.gate_conditions import NAMES_MAX, UnmetCondition, blamed_names, unmet_text
+from agent.jobs.gate_conditions import NAMES_MAX, UnmetCondition, blamed_names, unmet_text, with_last_findings
 from agent.jobs.health_gate import HealthGate
 from agent.jobs.image_jobs import Jobs
 from agent.jobs.job_state import (
@@ -145,7 +145,9 @@ class TurnTracker:
         """Polls `find_unmet` until it returns nothing. After `timeout_s`, raises TurnFailed with the unmet
         conditions."""
         began = reported_at = time.monotonic()
-        while unmet := await find_unmet():
+        unmet: list[UnmetCondition] = []
+        while latest := await find_unmet():
+            unmet = with_last_findings(latest, unmet)
             self.stop_if_cancelled()
             now = time.monotonic()
             if now - began >= timeout_s:

@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from agent.core.quantities import DEADLINE_MAX_MS
-from agent.jobs.gate_conditions import UnmetCondition
+from agent.jobs.gate_conditions import UnmetCondition, read_failure
 from agent.jobs.host_turn import last_line
 from agent.jobs.turn_commands import last_lines
 from agent.jobs.turn_state import TurnState, stored_turns
@@ -174,6 +174,21 @@ def test_gate_timeout_grows_with_a_long_settle_time(mesh, host, step, settle_ms,
     assert host.result["stage"] == "check"
     mesh.run(10)
     assert host.outcome == ("failed", "timed_out", f"nginx.service not running after {timeout_s} s")
+
+
+@pytest.mark.parametrize("is_read_again", [False, True])
+def test_read_failure_hides_no_failing_check_until_the_check_is_seen_again(mesh, host, is_read_again):
+    host.answers["checks"] = [UnmetCondition("check shop", "failing (403)")]
+    mesh.play(RUN, seconds=100)
+    host.answers["daemons"] = [read_failure("systemd", "no answer")]
+    mesh.run(100)
+    if is_read_again:
+        host.answers.update(daemons=[], checks=[UnmetCondition("check blog", "failing (500)")])
+    mesh.run(120)
+
+    hidden = "check shop failing (403); systemd not read (no answer)"
+    expected = "check blog failing (500)" if is_read_again else hidden
+    assert host.outcome == ("failed", "timed_out", f"{expected} after 300 s")
 
 
 def test_host_that_does_not_rejoin_the_mesh_fails(mesh, host):
