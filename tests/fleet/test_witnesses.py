@@ -10,6 +10,8 @@ import subprocess
 import pytest
 
 from agent.mesh.admission.bootstrap import create_mesh
+from agent.mesh.admission.keyring import KeyFile
+from agent.process.event_log import wall_ms
 from discovery.errors import Refused
 from tests.fleet.machines import (
     MESH,
@@ -69,7 +71,7 @@ def set_secret(machine: Machine, *flags: str) -> subprocess.CompletedProcess[str
 async def verify_first_host(machine: Machine) -> None:
     first_host = KnownHosts(machine.files).of(MESH)[0]
     async with await attach_any(machine.files, [first_host], None) as client:
-        await client.verify_agent()
+        await client.verify_agent(print)
 
 
 def assert_refused(done: subprocess.CompletedProcess[str], *parts: str) -> None:
@@ -95,9 +97,29 @@ def test_stolen_host_gets_no_secret_from_a_colleague(site: Site, names: tuple[st
     colleague.ok("nodes", "--via", "web-1")
     assert sorted(known_names(colleague)) == [host.name for host in remaining]
     assert KnownAgents(colleague.files).addresses() == []
-    assert set_secret(colleague).returncode == 0
+    done = set_secret(colleague)
+    assert (done.returncode, "without verification" in done.stderr) == (0, False)
     wait_until(lambda: all(host.has_secret(VALUE) for host in remaining), "the hosts have the secret")
     assert not stolen.has_secret(VALUE)
+
+
+def test_colleague_renews_the_local_mesh_key_as_the_manual_describes(site: Site) -> None:
+    hosts = site.deploy("db-1", "web-1", "web-2")
+    colleague = add_colleague(site, hosts)
+    key_file = colleague.files.mesh_key_file(MESH)
+
+    def join() -> list[bytes]:
+        token = site.desk.ok("invite", "--via", "web-1").strip()
+        colleague.ok("join", token)
+        return KeyFile(key_file, MESH).read(wall_ms()).ring.secrets()
+
+    stolen_keys = join()
+    steal(site, hosts[-1])
+
+    colleague.ok("nodes", "--via", "web-1")
+    renewed_keys = join()
+    assert renewed_keys == KeyFile(hosts[0].files.mesh_key_file(MESH), MESH).read(wall_ms()).ring.secrets()
+    assert set(renewed_keys).isdisjoint(stolen_keys)
 
 
 def test_stolen_host_cannot_replace_the_witnesses(site: Site) -> None:
@@ -128,7 +150,9 @@ def test_hosts_that_a_lock_out_left_out_cannot_outvote_the_remaining_host(site: 
     wait_for_host_cards(web_1.own)
     lock_out(site.desk, "forget", "web-2")
 
-    assert set_secret(site.desk).returncode == 0
+    done = set_secret(site.desk)
+    assert done.returncode == 0
+    assert "web-1: used without verification, because web-2 can't be asked" in done.stderr
     assert web_1.has_secret(VALUE)
 
     web_1.own.stop()
@@ -187,7 +211,7 @@ def test_copy_of_a_members_node_key_is_rejected_without_the_new_mesh_key(site: S
 
 
 @pytest.mark.parametrize("condition", [signal.SIGSTOP, signal.SIGKILL], ids=["frozen", "offline"])
-def test_silent_witness_does_not_block_a_secret(site: Site, condition: int) -> None:
+def test_silent_witness_causes_a_warning_but_does_not_block_a_secret(site: Site, condition: int) -> None:
     web_1, web_2 = site.deploy("web-1", "web-2")
     web_2.own.signal(condition)
 

@@ -24,7 +24,7 @@ from discovery.links import Link
 from discovery.rpc import Empty
 from discovery.wording import some_names, with_advice
 from tui.client.all_nodes import list_all_nodes
-from tui.client.client import Client
+from tui.client.client import Client, PrintLine
 from tui.client.reconnect import optional_request
 from tui.client.routes import (
     LOGIN_TIMEOUT_S,
@@ -98,9 +98,9 @@ class HostClient(Client):
         opened = await self.route.open()
         return await opened.log_in(keys, username)
 
-    async def verify_agent(self, without: Collection[str] = ()) -> None:
+    async def verify_agent(self, warn: PrintLine, without: Collection[str] = ()) -> None:
         if self.origin is Origin.STORED:
-            await self.witnesses.require_acceptance(without)
+            await self.witnesses.require_acceptance(warn, without)
         elif self.origin is Origin.REPORTED:
             from tui.client.agent_trust import require_mesh_key
 

@@ -263,7 +263,7 @@ async def _attach_resolved_node(
         is_named_host = known_host is not None and (known_host.name.startswith(via) or row.id.startswith(via))
         if not is_named_host:
             # Only the default agent says that this is the node which the user named.
-            await default_client.verify_agent()
+            await default_client.verify_agent(print_line)
 
     if known_host is not None and not local_agents(home):
         from tui.client.any_host import Origin, attach_any

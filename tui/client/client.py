@@ -134,10 +134,11 @@ class Client:
         Without this check, a command could act on a similarly named host in another mesh.
         """
 
-    async def verify_agent(self, without: Collection[str] = ()) -> None:
+    async def verify_agent(self, warn: PrintLine, without: Collection[str] = ()) -> None:
         """Raises Refused `unverified` if the agent may be an impostor. Call this before sending a secret.
 
-        The hosts whose ids are in `without` get no vote. An agent at an address that the user gave needs no verification.
+        `warn` gets a line if no other host could vote. The hosts whose ids are in `without` get no vote. An agent at
+        an address that the user gave needs no verification.
         """
 
     async def fetch_progressively(

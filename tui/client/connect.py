@@ -54,8 +54,8 @@ class LocalClient(Client):
 
         return Witnesses(self._home, self._operator_key, self)
 
-    async def verify_agent(self, without: Collection[str] = ()) -> None:
-        await self._witnesses.require_acceptance(without)
+    async def verify_agent(self, warn: PrintLine, without: Collection[str] = ()) -> None:
+        await self._witnesses.require_acceptance(warn, without)
 
 
 async def attach_entry(

@@ -35,7 +35,7 @@ from discovery.identity import Identity
 from discovery.links import Link
 from discovery.rpc import Method, Request, Response, StreamMethod, to_wire
 from tui.client.all_nodes import all_nodes, first_frame
-from tui.client.client import CALL_TIMEOUT_S, Client
+from tui.client.client import CALL_TIMEOUT_S, Client, PrintLine
 from tui.client.mesh_config import MeshConfig
 from tui.client.mesh_connections import MeshConnections, is_denied
 from tui.client.mesh_failure import describe_failure
@@ -168,9 +168,9 @@ class MultiMeshClient(Client):
     async def log_in_again(self, keys: Identity, username: str) -> Link:
         return await self._primary.log_in_again(keys, username)
 
-    async def verify_agent(self, without: Collection[str] = ()) -> None:
+    async def verify_agent(self, warn: PrintLine, without: Collection[str] = ()) -> None:
         for client in self.mesh_clients():
-            await client.verify_agent(without)
+            await client.verify_agent(warn, without)
 
     async def close(self) -> None:
         await self.connections.close()

@@ -21,7 +21,7 @@ from discovery.errors import QuarterdeckError, Refused, Unreachable
 from discovery.links import Link
 from discovery.rpc import Empty
 from discovery.wording import some_names
-from tui.client.client import CALL_TIMEOUT_S, Client, reaches_node
+from tui.client.client import CALL_TIMEOUT_S, Client, PrintLine, reaches_node
 from tui.client.routes import OpenRoute, Route, is_refusal, open_fastest_route, routes_to
 from tui.keys.known_hosts import KnownHost, KnownHosts
 from tui.keys.signers import login_keys
@@ -49,6 +49,10 @@ class Votes:
     rejecting: list[str] = field(default_factory=list)
 
     @property
+    def count(self) -> int:
+        return len(self.accepting) + len(self.rejecting)
+
+    @property
     def is_accepted(self) -> bool:
         return not self.rejecting or len(self.accepting) > len(self.rejecting)
 
@@ -59,7 +63,7 @@ class Votes:
 
     def is_decided(self, witnesses_left: int) -> bool:
         """Returns True if no further vote is possible, or could change the result."""
-        votes_left = min(witnesses_left, VOTES_MAX - len(self.accepting) - len(self.rejecting))
+        votes_left = min(witnesses_left, VOTES_MAX - self.count)
         lead = abs(len(self.accepting) - len(self.rejecting))
         return votes_left == 0 or lead > votes_left
 
@@ -80,14 +84,17 @@ class Witnesses:
         self._operator_key = operator_key
         self._client = client
         self._accepted_until = -math.inf
+        self._pending_warning: str | None = None
 
-    async def require_acceptance(self, without: Collection[str] = ()) -> None:
-        """Raises Refused `unverified` unless the votes accept the agent."""
-        if time.monotonic() < self._accepted_until:
-            return
-        votes = await self.collect_votes(without)
-        if not votes.is_accepted:
-            raise votes.refusal(self._client.name)
+    async def require_acceptance(self, warn: PrintLine, without: Collection[str] = ()) -> None:
+        """Raises Refused `unverified` unless the votes accept the agent. Calls `warn` if no witness could vote."""
+        if time.monotonic() >= self._accepted_until:
+            votes = await self.collect_votes(without)
+            if not votes.is_accepted:
+                raise votes.refusal(self._client.name)
+        if self._pending_warning is not None:
+            warn(self._pending_warning)
+            self._pending_warning = None
 
     async def collect_votes(self, without: Collection[str] = ()) -> Votes:
         """Returns the votes of the known hosts, except those whose ids are in `without`."""
@@ -102,8 +109,12 @@ class Witnesses:
                 votes.accepting.append(host.name)
             elif not host.left_out and host.id not in without:
                 witnesses.append(host)
+        self._pending_warning = None
         if witnesses:
+            count_before = votes.count
             await self._ask_witnesses(witnesses, votes)
+            if votes.count == count_before:
+                self._pending_warning = _no_votes_warning(self._client.name, witnesses)
         if votes.is_accepted:
             self._accepted_until = time.monotonic() + ACCEPTANCE_VALID_S
         return votes
@@ -147,6 +158,13 @@ class Witnesses:
         except (Unreachable, TimeoutError):
             logger.debug("no further witness responds")
             return None
+
+
+def _no_votes_warning(agent_name: str, witnesses: Sequence[KnownHost]) -> str:
+    names = some_names(sorted(host.name for host in witnesses))
+    return (
+        f"{agent_name}: used without verification, because {names} can't be asked whether it was locked out"
+    )
 
 
 async def request_proof(link: Link) -> VouchRequest:

@@ -226,7 +226,9 @@ class DemoActivity:
         client = self._client(mesh)
         fields = {"name": CONTACT, "service": "json", "builtin": True, "ping_ms": None, "test": False}
         _require_success(
-            await store_value(client, self._signer, "add_contact", fields, url.encode(), TIMEOUT_S)
+            await store_value(
+                client, self._signer, "add_contact", fields, url.encode(), TIMEOUT_S, self._fleet.print_line
+            )
         )
 
     async def _store_prices(self) -> None:

@@ -237,7 +237,7 @@ class MeshMembership:
         # An outdated host rejects every current one, so it can't vote on its own repair.
         repaired_ids = self._avoided & self._deployed_ids
         try:
-            await client.verify_agent(without=repaired_ids)
+            await client.verify_agent(print_notice, without=repaired_ids)
         except Refused as error:
             if error.code != "unverified":
                 raise

@@ -11,7 +11,7 @@ from agent.secrets.secret_store import may_hold_secrets
 from discovery.errors import QuarterdeckError, Refused, RemoteError
 from discovery.identity import id_text, node_id
 from discovery.levels import REPORTS, supports, too_old
-from tui.client.client import Client
+from tui.client.client import Client, PrintLine
 from tui.keys.signers import Fields, Signer
 from tui.ops.op_result import OpResult, blank_result, outcome_of
 from tui.ops.sender import OpSender, Target, target_of
@@ -47,14 +47,15 @@ async def secret_holders(client: Client) -> list[Target]:
 
 
 async def store_value(
-    client: Client, signer: Signer, verb: str, fields: Fields, value: bytes, timeout_s: float
+    client: Client, signer: Signer, verb: str, fields: Fields, value: bytes, timeout_s: float, warn: PrintLine
 ) -> OpResult:
     """Sends an encrypted secret or contact to a host, and returns the result.
 
     Tries the next host, up to HOSTS_TRIED, if a host is unreachable or can't connect to the contact's service to test
     it. Raises Refused `unverified` if the connected agent, which names those hosts, may be an impostor.
+    Calls `warn` if that agent couldn't be verified.
     """
-    await client.verify_agent()
+    await client.verify_agent(warn)
     results = []
     for target in (await secret_holders(client))[:HOSTS_TRIED]:
         try:

@@ -190,7 +190,13 @@ async def test_contact_is_stored_after_a_test_or_its_form_reopens(read_only, res
     values = {"name": "phone", "url": "ntfys://push.example/topic", "mesh": "lab"}
     ctx = FakeContext(find_signer=AsyncMock(return_value="key"), read_only=read_only)
     form = Mock()
-    store = AsyncMock(return_value={"result": result})
+
+    def store_unverified(*arguments):
+        *_, warn = arguments
+        warn("nas: used without verification")
+        return {"result": result}
+
+    store = AsyncMock(side_effect=store_unverified)
     missed = AsyncMock(return_value=["1 alert was missed"])
     with patch.multiple(
         "tui.console.setup.contacts",
@@ -209,9 +215,11 @@ async def test_contact_is_stored_after_a_test_or_its_form_reopens(read_only, res
         store.assert_not_called()
     else:
         fields = {"name": "phone", "service": "ntfy", "builtin": True, "ping_ms": None, "test": True}
-        store.assert_awaited_once_with(ctx.client, "key", "add_contact", fields, values["url"].encode(), ANY)
+        store.assert_awaited_once_with(
+            ctx.client, "key", "add_contact", fields, values["url"].encode(), ANY, ANY
+        )
     if result == "done":
-        assert ctx.status == "1 alert was missed"
+        assert ctx.status == "nas: used without verification; 1 alert was missed"
     else:
         assert {field.name: field.value for field in form.call_args.args[1]} == values
 

@@ -147,7 +147,7 @@ class FakeClient(contextlib.AbstractAsyncContextManager["FakeClient"]):
     async def __aexit__(self, *_: object) -> None:
         await self.close()
 
-    async def verify_agent(self, without: object) -> None:
+    async def verify_agent(self, warn: object, without: object) -> None:
         """Accepts the agent. `tests/fleet/test_witnesses.py` tests the votes."""
 
     async def nodes(self, mesh: str) -> list[ListedNode]:

@@ -77,6 +77,7 @@ async def _store(flow: SetupFlow, values: Mapping[str, str]) -> None:
     name = values["name"]
     mesh = flow.chosen_mesh(values)
     entry = _track(flow, name, mesh)
+    warnings: list[str] = []
     try:
         if ctx.read_only or ctx.options.find_signer is None:
             raise LocalError("not sent: read-only mode was switched on")
@@ -86,7 +87,7 @@ async def _store(flow: SetupFlow, values: Mapping[str, str]) -> None:
         service = await asyncio.to_thread(service_of, values["url"])  # importing Apprise takes a second
         fields = {"name": name, "service": service, "builtin": True, "ping_ms": None, "test": True}
         result = await store_value(
-            client, signer, "add_contact", fields, values["url"].encode(), TEST_TIMEOUT_S
+            client, signer, "add_contact", fields, values["url"].encode(), TEST_TIMEOUT_S, warnings.append
         )
     except (QuarterdeckError, TimeoutError) as error:
         entry.finish({"result": "refused", "reason": str(error) or "no response in time"}, ctx.now())
@@ -94,9 +95,9 @@ async def _store(flow: SetupFlow, values: Mapping[str, str]) -> None:
         entry.finish(result, ctx.now())
     ctx.request_repaint()
     if entry.succeeded:
-        missed = await missed_alerts(client, name)
-        if missed:
-            ctx.show_status(clean("; ".join(missed)))
+        warnings += await missed_alerts(client, name)
+        if warnings:
+            ctx.show_status(clean("; ".join(warnings)))
     elif flow.overlays.current is None:
         entry.seen = True
         add(flow, values, clean(entry.reason))

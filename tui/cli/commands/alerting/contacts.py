@@ -172,7 +172,7 @@ async def _add(scope: Scope, fields: Fields, url: str, purpose: str) -> int:
     name = str(fields["name"])
     async with await connect_to_mesh(scope) as client:
         result = await store_value(
-            client, await scope.signer(), "add_contact", fields, url.encode(), TEST_TIMEOUT_S
+            client, await scope.signer(), "add_contact", fields, url.encode(), TEST_TIMEOUT_S, print_notice
         )
         tested = f"{result['target']} sent a test; " if fields["test"] else ""
         success_text = f"contact {name}: {tested}it is stored in mesh {client.mesh}, and {purpose}"

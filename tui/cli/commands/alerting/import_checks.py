@@ -195,7 +195,7 @@ async def _store_secrets(scope: Scope, secrets: Sequence[Secret]) -> int:
                 signer = await scope.signer()
                 fields = {"name": secret.name}
                 result = await store_value(
-                    client, signer, "set_secret", fields, secret.value, scope.timeout_s
+                    client, signer, "set_secret", fields, secret.value, scope.timeout_s, print_notice
                 )
                 status = print_failure("import", f"secret {secret.name}", result)
                 if status:

@@ -72,7 +72,9 @@ async def _set(scope: Scope, name: str, value: bytes) -> int:
 
     async with await connect_to_mesh(scope) as client:
         signer = await scope.signer()
-        result = await store_value(client, signer, "set_secret", {"name": name}, value, scope.timeout_s)
+        result = await store_value(
+            client, signer, "set_secret", {"name": name}, value, scope.timeout_s, print_notice
+        )
     return print_outcome(scope, "secrets set", name, result, f"secret {name}: stored in mesh {client.mesh}")
 
 
