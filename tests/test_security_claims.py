@@ -161,7 +161,7 @@ CANNOT: dict[str, dict[str, list[str]]] = {
             "stored/test_copied_keys.py::test_upgrade_disables_the_copied_keys_and_keeps_all_others",
             "stored/test_copied_keys.py::test_invitations_work_across_versions_and_copy_no_key",
         ],
-        "Become an operator of a new host that [joins through this one](access.md#invitations)": [
+        "Become an operator of a new host that [joins through the compromised host](access.md#invitations)": [
             OPERATOR_KEYS + "test_join_refuses_an_inviter_whose_genesis_has_an_extra_key"
         ],
     },
@@ -172,7 +172,7 @@ CANNOT: dict[str, dict[str, list[str]]] = {
             "fleet/test_stolen_commands.py::test_copy_of_the_folder_can_use_every_command_before_and_none_afterwards",
         ],
         "obtain a new secret or mesh key from a host": [STOLEN_HOST, STOLEN_KEY],
-        "Obtain a new secret from `qd`, unless the thief [wins the vote](#how-qd-verifies-a-host)": [
+        "Obtain a new secret from `qd`, unless the thief [controls most voting hosts](#how-qd-verifies-a-host)": [
             "fleet/test_witnesses.py::test_stolen_host_gets_no_secret_from_a_colleague",
             "fleet/test_witnesses.py::test_stolen_host_cannot_replace_the_witnesses",
             "fleet/test_witnesses.py::test_workstation_on_the_thiefs_side_forwards_no_secret",
