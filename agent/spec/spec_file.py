@@ -244,8 +244,8 @@ class PatchSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     settle: str | int | float = "20s"
     """How long newly started services must stay up before the next host is patched."""
     images: Annotated[tuple[str, ...], Meta(max_length=200)] = ()
-    """The [images](images.md#patch-windows) to update, by project or `PROJECT/SERVICE`, one host at a time: `["shop",
-    "media/*"]`."""
+    """The [images](images.md#patch-windows) to update, by Compose project or `PROJECT/SERVICE`: `["shop", "media/*"]`.
+    Hosts update one at a time."""
     packages: bool = True
     """If `false`, the window updates only images, and never drains or reboots a host."""
 
@@ -309,8 +309,8 @@ class CheckSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     grace: str | int | float | None = None
     """How late the job may report success. Default: `"1h"`."""
     timezone: str | None = None
-    """The schedule's time zone, such as `"Europe/Berlin"`. Default: the zone of the host that last reported. With
-    `token`, the default is UTC."""
+    """The schedule's time zone, such as `"Europe/Berlin"`. Default: the zone of the host that last ran the job.
+    With `token`, the default is UTC."""
     good: Annotated[list[Annotated[int, Meta(ge=0, le=255)]], Meta(min_length=1, max_length=256)] | None = (
         None
     )

@@ -50,7 +50,8 @@ if TYPE_CHECKING:
     "--read-only/--no-read-only",
     default=None,
     help="Run the agents without root, in a sandbox. They monitor and alert, but run no commands and change nothing. "
-    "With --no-read-only, they run as root. New hosts default to root; others keep their setting.",
+    "With --no-read-only, they run as root. New agents run as root by default, and existing agents keep their "
+    "setting.",
 )
 @click.option(
     "--max-role",
