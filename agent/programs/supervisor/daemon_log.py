@@ -17,6 +17,7 @@ from itertools import islice
 from pathlib import Path
 from typing import BinaryIO
 
+from agent.core.safe_text import elide
 from agent.host.log_query import escape_controls
 from agent.process.host_text import host_text
 from agent.process.system.cause_line import LINES_READ, cause_line
@@ -242,9 +243,9 @@ class DaemonLog:
             self._followers.remove(follower)
 
     def cause(self, limit: int = 120) -> str:
-        """Returns the recent line that best explains a failure, masked and truncated to `limit` characters."""
+        """Returns the recent line that best explains a failure, masked and shortened to `limit` cells."""
         text = cause_line((each.at_ms, each.line) for each in self.tail(LINES_READ)).strip()
-        return text if len(text) <= limit else text[: limit - 1] + "…"
+        return elide(text, limit)  # keeps the end, because an error often follows a long path
 
     async def flush(self) -> None:
         """Waits for any log rotation to finish, and saves the lines' timestamps so that they survive an agent restart."""

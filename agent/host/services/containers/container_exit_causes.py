@@ -10,6 +10,7 @@ import logging
 from collections.abc import Set
 from typing import NamedTuple
 
+from agent.core.safe_text import elide
 from agent.host.services.containers.container_ends import ExitTracker
 from agent.host.services.containers.container_inspection import Container, age_ms
 from agent.host.services.containers.container_logs import parse_log_line
@@ -39,7 +40,7 @@ EVENTS_AFTER_S = 5
 EVENTS_TIMEOUT_S = 0.5
 END_TIMEOUT_S = 10.0
 """Timeout for the first request for the engine events that distinguish a stop from a crash."""
-CAUSE_CHARS = 200
+CAUSE_CELLS = 200
 FIRST_START_MS = 10_000
 """Time after its creation within which `podman run` has tried to start a container."""
 PODMAN_SAVES_ERRORS = (4, 4)
@@ -125,7 +126,7 @@ class ExitCauses:
                 raw_lines = container.engine.logs(container.id, LINES_READ, False, container.has_tty, None)
                 lines = [parse_log_line(raw) async for raw in raw_lines]
             cause = cause_line((each["at_ms"], each["line"]) for each in lines)
-            line = cause[:CAUSE_CHARS] or None
+            line = elide(cause, CAUSE_CELLS) or None
             self._log_lines[container.id] = ended_at, line
         return line
 

@@ -35,6 +35,17 @@ def test_cause_is_the_line_that_says_most_without_colours(tmp_path: Path) -> Non
     assert log.cause() == "error: cannot bind"
 
 
+def test_long_cause_keeps_the_error_that_follows_a_path(tmp_path: Path) -> None:
+    path = tmp_path / "log"
+    path.write_text(f"cat: {'/folder' * 30}/mail.conf: No such file or directory\n")
+    log = DaemonLog(path)
+    log.poll()
+    cause = log.cause()
+    assert cause.startswith("cat: /folder/")
+    assert cause.endswith("/mail.conf: No such file or directory")
+    assert len(cause) == 120
+
+
 @pytest.mark.real_time
 def test_log_of_stdout_and_stderr_has_each_line(tmp_path: Path) -> None:
     async def play() -> None:
