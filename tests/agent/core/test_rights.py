@@ -46,6 +46,7 @@ METHODS = {
 """The methods behind each command that signs nothing."""
 OPS = {
     "reboot": "job",
+    "patch": "job",
     "contacts add": "add_contact",
     "contacts remove": "remove_contact",
     "secrets set": "set_secret",
