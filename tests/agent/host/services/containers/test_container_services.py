@@ -229,6 +229,23 @@ def test_container_that_its_engine_restarted_has_failed_for_a_minute_if_it_crash
     run_scenario(socket_folder, monkeypatch, scenario)
 
 
+def test_long_cause_of_a_crash_keeps_the_error_that_follows_a_path(
+    socket_folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    line = f"2026-01-02T03:04:05.5Z cat: {'/folder' * 40}/mail.conf: No such file or directory\n"
+
+    async def scenario(there: FakeEngine, containers: Containers) -> None:
+        there.log = [(2, line.encode())]
+        there.policy = "on-failure"
+        there.ends(1)
+        (row,) = (await containers.rows()).rows
+        assert row.log_line.startswith("cat: /folder/")
+        assert row.log_line.endswith("/mail.conf: No such file or directory")
+        assert len(row.log_line) == container_exit_causes.CAUSE_CELLS
+
+    run_scenario(socket_folder, monkeypatch, scenario)
+
+
 @pytest.mark.parametrize(
     ("ended", "policy", "state"),
     [
