@@ -150,9 +150,7 @@ def test_hosts_that_a_lock_out_left_out_cannot_outvote_the_remaining_host(site: 
     wait_for_host_cards(web_1.own)
     lock_out(site.desk, "forget", "web-2")
 
-    done = set_secret(site.desk)
-    assert done.returncode == 0
-    assert "web-1: used without verification, because web-2 can't be asked" in done.stderr
+    assert set_secret(site.desk).returncode == 0
     assert web_1.has_secret(VALUE)
 
     web_1.own.stop()
@@ -215,7 +213,9 @@ def test_silent_witness_causes_a_warning_but_does_not_block_a_secret(site: Site,
     web_1, web_2 = site.deploy("web-1", "web-2")
     web_2.own.signal(condition)
 
-    assert set_secret(site.desk).returncode == 0
+    done = set_secret(site.desk)
+    assert done.returncode == 0
+    assert "web-1: used without verification, because web-2 can't be asked" in done.stderr
     assert web_1.has_secret(VALUE)
 
 
