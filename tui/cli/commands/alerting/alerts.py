@@ -282,9 +282,13 @@ def _find_alert(text: str, rows: Sequence[ListedAlert], *, or_resolved: bool = F
 
 
 def _alerts_with_id(text: str, rows: Sequence[ListedAlert]) -> list[ListedAlert]:
-    """Returns the alerts whose id is `text`, or else the alerts whose id starts with `text`."""
+    """Returns the alerts whose id is `text`, or else starts with `text`. A name in any alert isn't an id prefix."""
     exact = [row for row in rows if row.id == text]
-    return exact or [row for row in rows if text and row.id.startswith(text)]
+    # A short name such as `db` can be the start of an unrelated alert's id.
+    is_name = any(_has_subject(row, text) or row.node == text for row in rows)
+    if exact or is_name:
+        return exact
+    return [row for row in rows if text and row.id.startswith(text)]
 
 
 def _current_alerts_about(text: str, rows: Sequence[ListedAlert]) -> list[ListedAlert]:
