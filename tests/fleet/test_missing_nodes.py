@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from agent.core.lists.daemons import DAEMONS
+from agent.mesh.federation.missing_nodes import LISTED_WITHIN_S
 from agent.views.fleet import Fleet as Everybody
 from tests.fleet.harness import Agent, Fleet
 from tests.waiting import wait_until
@@ -185,6 +186,24 @@ def test_mesh_whose_hosts_were_all_shut_down_expires_and_one_that_was_taken_out_
     assert away["gate"] == ("dead", "left") and away.get("web", away["gate"]) == away["gate"]
     eye.wait("mesh.expired", 60, mesh="gamma")
     assert not fleet.meshes(eye)["gamma"]["expired"], "an operator ended it"
+
+
+@pytest.mark.soak
+def test_host_that_left_while_the_last_host_was_frozen_stays_listed_in_another_mesh(fleet: Fleet) -> None:
+    fleet.init("beta")
+    eye = fleet.agent("eye", kind="gateway").start()
+    gate = fleet.agent("gate", mesh="beta", kind="gateway").start()
+    web = fleet.agent("web", mesh="beta").start()
+    wait_until(lambda: {"gate", "web"} <= fleet.rows(eye).keys(), "alpha sees all nodes")
+
+    web.signal(signal.SIGSTOP)
+    gate.signal(signal.SIGTERM)
+    left_at = eye.wait("node.evicted", node="gate")["seen_at"]
+    wait_until(lambda: time.monotonic() - left_at > LISTED_WITHIN_S, "a publisher would have listed it")
+    web.signal(signal.SIGTERM)
+    web.signal(signal.SIGCONT)
+
+    wait_until(lambda: away_rows(fleet, eye).keys() == {"gate", "web"}, "both hosts are listed as away")
 
 
 def test_daemon_stopped_on_a_forgotten_node_is_placed_elsewhere(fleet: Fleet) -> None:

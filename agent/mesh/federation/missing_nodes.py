@@ -12,7 +12,7 @@ from __future__ import annotations
 import dataclasses
 import logging
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from math import inf
 
 import msgspec
@@ -76,7 +76,9 @@ class MissingNodes:
         self._listed: dict[str, dict[int, RemoteNode]] = {}
         """Nodes in the last list of each mesh's publisher."""
         self._recently_left: dict[str, dict[int, RemoteNode]] = {}
-        """The nodes that have recently left, by mesh. They are reported only once their mesh has no running node."""
+        """Nodes that have left and that no list covers yet, by mesh. They are reported once their mesh has ended."""
+        self._last_left_at: dict[str, float] = {}
+        """Time at which the last node that is expected to return left each mesh."""
         self.version = 0
         self.deadline = inf
         """Time of the next `wake` call."""
@@ -92,6 +94,7 @@ class MissingNodes:
             record = self._directory.verified_record(entry.record)
             if record is not None and record.mesh == mesh and entry.state in (State.DEAD, State.LEAVING):
                 missing[record.id] = to_remote_node(entry, record, now)
+        self._drop_covered_departures(mesh, missing, now)
         before = self._listed.get(mesh, {})
         old_states = [(member.id, member.signed, member.state) for member in before.values()]
         new_states = [(member.id, member.signed, member.state) for member in missing.values()]
@@ -101,27 +104,41 @@ class MissingNodes:
         self._mark_changed()
         return True
 
+    def _drop_covered_departures(self, mesh: str, listed_ids: Container[int], now: float) -> None:
+        """Deletes the departures that a publisher's list includes, or had time to include.
+
+        Age alone isn't enough, because a mesh can be without a publisher for any length of time.
+        """
+        self._recently_left[mesh] = {
+            node: member
+            for node, member in self._recently_left.get(mesh, {}).items()
+            if node not in listed_ids and now - member.since < LISTED_WITHIN_S
+        }
+
     def add_departed(self, mesh: str, members: Iterable[RemoteNode], now: float) -> None:
         """Records nodes that have just left `mesh` and are expected to return.
 
         Skips consoles, and hosts that may stay offline indefinitely.
         """
+        listing = self._directory.meshes.get(mesh)
+        present = listing.members if listing is not None else {}
+        # A node that has returned must not be missed later, if an operator then stops it for good.
         recent = {
-            node: member
-            for node, member in self._recently_left.get(mesh, {}).items()
-            if now - member.since < LISTED_WITHIN_S
+            node: member for node, member in self._recently_left.get(mesh, {}).items() if node not in present
         }
         for member in members:
             if member.record.kind != UNTRACKED_KIND and member.record.back_within_s != 0:
                 recent[member.id] = dataclasses.replace(
                     member, state=State.LEAVING, evidence=Evidence.LEFT, since=now, last_seen=now
                 )
-        self._recently_left[mesh] = recent
+                self._last_left_at[mesh] = now
+        self._recently_left[mesh] = dict(list(recent.items())[-MISSING_MAX:])
         self._mark_changed()
 
     def drop(self, mesh: str) -> None:
         """Deletes the missing nodes of a mesh that is no longer in the directory of known meshes."""
         self._recently_left.pop(mesh, None)
+        self._last_left_at.pop(mesh, None)
         if self._listed.pop(mesh, None):
             self._mark_changed()
 
@@ -172,7 +189,7 @@ class MissingNodes:
         if not listing.expired:
             return False
         cutoff = (listing.rows_at or 0.0) - LEAVE_LINGER_S
-        return any(member.since >= cutoff for member in self._recently_left.get(listing.mesh, {}).values())
+        return self._last_left_at.get(listing.mesh, -inf) >= cutoff
 
     def has_overdue_nodes(self, mesh: str) -> bool:
         """Returns True if a mesh has an absent node whose absence isn't covered by planned downtime.
