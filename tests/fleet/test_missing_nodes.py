@@ -14,7 +14,7 @@ from agent.core.lists.daemons import DAEMONS
 from agent.mesh.federation.missing_nodes import LISTED_WITHIN_S
 from agent.views.fleet import Fleet as Everybody
 from tests.fleet.harness import Agent, Fleet
-from tests.waiting import wait_until
+from tests.waiting import eventually, wait_until
 from tui.client.all_nodes import all_nodes, watch
 from tui.client.client import Client
 
@@ -182,8 +182,13 @@ def test_mesh_whose_hosts_were_all_shut_down_expires_and_one_that_was_taken_out_
     for agent in (gate, web):
         agent.signal(signal.SIGTERM)
     wait_until(lambda: fleet.meshes(eye)["beta"]["expired"], "beta is missed", 60)
-    away = {name: (row["state"], row["evidence"]["kind"]) for name, row in away_rows(fleet, eye).items()}
-    assert away["gate"] == ("dead", "left") and away.get("web", away["gate"]) == away["gate"]
+
+    # If gate exits before it reports that web has left, gate is listed only once beta's summary has expired.
+    @eventually
+    def _() -> None:
+        away = {name: (row["state"], row["evidence"]["kind"]) for name, row in away_rows(fleet, eye).items()}
+        assert away.get("gate") == ("dead", "left") and away.get("web", away["gate"]) == away["gate"]
+
     eye.wait("mesh.expired", 60, mesh="gamma")
     assert not fleet.meshes(eye)["gamma"]["expired"], "an operator ended it"
 
