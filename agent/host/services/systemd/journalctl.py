@@ -38,6 +38,11 @@ NO_JOURNAL = (
     "systemd-journald"
 )
 MESSAGE_TIMEOUT_S = 1.0
+"""Time for which a list of services waits for the journal line that explains a failure."""
+SLOW_LOOKUP_TIMEOUT_S = 20.0
+"""Time for which the search for that line may continue in the background."""
+SLOW_LOOKUPS_MAX = 2
+"""Maximum number of such searches. Each is a process on a host that is already slow."""
 CACHED_MESSAGES_MAX = 200
 _GREP_SAFE_TEXT = re.compile(r"(?!.*(  |\\))[ -~]+")
 """Matches search texts that can be passed to `journalctl --grep`: printable ASCII without backslashes or double
@@ -350,24 +355,51 @@ def with_message(reason: str | None, message: str) -> str:
     return ": ".join(filter(None, (reason, message)))
 
 
+class _Lookup(NamedTuple):
+    """A running search for a failure's journal line. Callers wait for it until the loop's time `wait_until`."""
+
+    task: asyncio.Task[None]
+    wait_until: float
+
+
 class FailureMessages:
     """Cache of the units' failure messages. Each failure is looked up once."""
 
     def __init__(self, uid: int | None = None) -> None:
         self._uid = uid
         self._messages: dict[tuple[str, int], str] = {}
+        self._lookups: dict[tuple[str, int], _Lookup] = {}
 
     async def message_of(self, name: str, failed_at: int, *, own: bool) -> str:
-        """Returns the journal line that explains a unit's failure, or "". Cached per failure time `failed_at`."""
+        """Returns the journal line that explains a unit's failure, or "". Cached per failure time `failed_at`.
+
+        If the journal is slow, returns "" and continues the lookup, so that a later call gets the line.
+        """
         key = (name, failed_at)
-        if key not in self._messages:
-            lines: list[JournalLine] = []
-            with log_and_ignore(logger, "reading the journal of a failed unit", Refused, TimeoutError):
-                async with asyncio.timeout(MESSAGE_TIMEOUT_S):
-                    lines = [
-                        line
-                        async for line in read_journal(name, LogQuery(LINES_READ), own=own, uid=self._uid)
-                    ]
-            newest = list(self._messages.items())[-CACHED_MESSAGES_MAX:]
-            self._messages = dict(newest) | {key: failure_line(lines)}
-        return self._messages[key]
+        if key in self._messages:
+            return self._messages[key]
+
+        loop = asyncio.get_running_loop()
+        if key not in self._lookups:
+            may_be_slow = len(self._lookups) < SLOW_LOOKUPS_MAX
+            timeout_s = MESSAGE_TIMEOUT_S + (SLOW_LOOKUP_TIMEOUT_S if may_be_slow else 0)
+            task = asyncio.create_task(self._look_up(name, failed_at, timeout_s, own=own))
+            task.add_done_callback(lambda _: self._lookups.pop(key))
+            self._lookups[key] = _Lookup(task, loop.time() + MESSAGE_TIMEOUT_S)
+        task, wait_until = self._lookups[key]
+        await asyncio.wait([task], timeout=max(0.0, wait_until - loop.time()))
+        if task.done():
+            task.result()  # raises an unexpected error
+        else:
+            logger.debug("%s: the journal is slow, so the failure has no cause yet", name)
+        return self._messages.get(key, "")
+
+    async def _look_up(self, name: str, failed_at: int, timeout_s: float, *, own: bool) -> None:
+        lines: list[JournalLine] = []
+        with log_and_ignore(logger, "reading the journal of a failed unit", Refused, TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                lines = [
+                    line async for line in read_journal(name, LogQuery(LINES_READ), own=own, uid=self._uid)
+                ]
+        newest = list(self._messages.items())[-CACHED_MESSAGES_MAX:]
+        self._messages = dict(newest) | {(name, failed_at): failure_line(lines)}
