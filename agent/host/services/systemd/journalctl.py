@@ -51,6 +51,8 @@ spaces.
 Other texts may match a line only after its control characters have been escaped.
 """
 MESSAGE_MAX_CELLS = 160
+EARLY_LINE_MS = 1000
+"""Time by which a program's first lines may precede systemd's message about its start, on a busy host."""
 
 
 class JournalLine(NamedTuple):
@@ -318,13 +320,13 @@ def _last_run_output(lines: list[JournalLine]) -> list[JournalLine]:
     next_run_lines: list[JournalLine] = []
     is_auto_restart = False
     has_stopped = False
-    for line in lines:
+    for index, line in enumerate(lines):
         if line.by != "systemd":
             messages.append(line)
             # systemd names a forked child "(program)" until the child executes the program.
-            if has_stopped or str(line.by).startswith("("):
+            if has_stopped or str(line.by).startswith("(") or _is_just_before_start(lines, index):
                 next_run_lines.append(line)
-        elif line.line.startswith(("Starting ", "Started ")):
+        elif _is_start(line):
             messages = next_run_lines
             next_run_lines = []
             has_stopped = False
@@ -342,6 +344,19 @@ def _last_run_output(lines: list[JournalLine]) -> list[JournalLine]:
             is_auto_restart = False
             has_stopped = True
     return messages
+
+
+def _is_start(line: JournalLine) -> bool:
+    return line.by == "systemd" and line.line.startswith(("Starting ", "Started "))
+
+
+def _is_just_before_start(lines: list[JournalLine], index: int) -> bool:
+    """Returns True if systemd's next message after a program's line is a start, within EARLY_LINE_MS."""
+    line_ms = lines[index].at_ms
+    following = next((line for line in lines[index:] if line.by == "systemd"), None)
+    if following is None or not _is_start(following) or following.at_ms is None or line_ms is None:
+        return False
+    return 0 <= following.at_ms - line_ms <= EARLY_LINE_MS
 
 
 def with_message(reason: str | None, message: str) -> str:

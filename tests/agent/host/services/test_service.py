@@ -213,3 +213,21 @@ def test_failure_line_is_first_error_since_last_start() -> None:
     early = [line("(web)", "web.service: Failed at step EXEC"), line("systemd", "Started web.service.")]
     assert failure_line([*now, *early, *end]) == "web.service: Failed at step EXEC"
     assert failure_line([before[1], early[0], *end, before[1], now[0]]) == "reading"
+
+
+@pytest.mark.parametrize("earlier_message", [None, "Deactivated successfully.", "Scheduled restart job"])
+def test_failure_line_may_be_logged_just_before_the_start(earlier_message: str | None) -> None:
+    """On a busy host, the journal sometimes gets a program's first line before systemd's "Started"."""
+
+    def line(at_ms: int, by: str, text: str) -> JournalLine:
+        return JournalLine(at_ms, text, by, 0)
+
+    earlier = [line(1_000, "sh", "error: no such file")]  # such as before a power failure
+    if earlier_message is not None:
+        earlier += [line(8_900, "sh", "error: no such file"), line(8_901, "systemd", earlier_message)]
+    run = [
+        line(8_999, "sh", "error: the till is jammed"),
+        line(9_000, "systemd", "Started shop.service."),
+        line(9_900, "systemd", "shop.service: Failed with result 'exit-code'."),
+    ]
+    assert failure_line([*earlier, *run]) == "error: the till is jammed"
