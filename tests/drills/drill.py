@@ -14,6 +14,7 @@ from typing import Any
 
 from tests.drills.bounds import CRASH_S, bound_s
 from tests.drills.lab import TOPIC, Lab
+from tests.hosts.nspawn_hosts import SshHost
 from tests.waiting import wait_until
 
 Action = str | Callable[[Lab], object] | tuple["Action", ...]
@@ -117,20 +118,26 @@ class Outcome:
     records: list[tuple[str, dict[str, Any]]] = field(default_factory=list)
 
 
-def run_script(lab: Lab, script: str) -> None:
-    """Runs a script on web-3, at most once. Repeats the login, which sshd on a slowed host occasionally drops."""
+def run_once(host: SshHost, script: str) -> CompletedProcess[str]:
+    """Runs a script on a host, at most once. Repeats the login, which sshd on a slowed host occasionally drops."""
 
     def attempt() -> CompletedProcess[str] | None:
-        done = lab.host.ssh(f"echo {LOGGED_IN}\nset -e\n{script}")
+        done = host.ssh(f"echo {LOGGED_IN}\nset -e\n{script}")
         return done if LOGGED_IN in done.stdout or done.returncode != SSH_FAILED else None
 
-    done = wait_until(attempt, "a login on web-3", 60, 1)
-    assert done.returncode == 0, f"web-3: {script}: exit {done.returncode}\n{done.stdout}{done.stderr}"
+    return wait_until(attempt, f"a login on {host.name}", 60, 1)
+
+
+def run_script(host: SshHost, script: str) -> str:
+    """Returns the output of a script that has to succeed."""
+    done = run_once(host, script)
+    assert done.returncode == 0, f"{host.name}: {script}: exit {done.returncode}\n{done.stdout}{done.stderr}"
+    return done.stdout.removeprefix(f"{LOGGED_IN}\n")
 
 
 def act(lab: Lab, action: Action) -> None:
     if isinstance(action, str):
-        run_script(lab, action)
+        run_script(lab.host, action)
     elif isinstance(action, tuple):
         for each in action:
             act(lab, each)

@@ -9,7 +9,7 @@ import time
 from collections.abc import Mapping
 
 from tests.certificates import self_signed
-from tests.drills.drill import Action
+from tests.drills.drill import Action, run_once, run_script
 from tests.drills.lab import HOSTS, Lab
 from tests.hosts.downloads import debian_template, run
 from tests.hosts.engines import DOCKER_SETTINGS, IMAGE, PODMAN_SETTINGS, PODMAN_STORAGE
@@ -25,7 +25,7 @@ STATE = "/var/lib/quarterdeck"
 
 
 def on(name: str, command: str) -> Action:
-    return lambda lab: lab.network[name].output(f"set -e\n{command}")
+    return lambda lab: run_script(lab.network[name], command)
 
 
 def qd(line: str) -> Action:
@@ -139,8 +139,8 @@ def await_port_owner(lab: Lab) -> None:
 
 def reboot(lab: Lab) -> None:
     boot_id = "cat /proc/sys/kernel/random/boot_id"
-    before = lab.host.output(boot_id)
-    lab.host.ssh("systemctl reboot")
+    before = run_script(lab.host, boot_id)
+    run_once(lab.host, "systemctl reboot")  # the reboot may cut the connection, so ssh's status says nothing
     wait_until(lambda: lab.host.ssh(boot_id).stdout not in ("", before), "web-3 is back", 170, 2)
 
 
