@@ -23,6 +23,10 @@ UNITS = {
     "worker.service": "[Service]\nRestart=always\nExecStart=sleep 12\n",
     "typo.service": '[Service]\nRestart=always\nExecStart=sh -c "sleep 0.4; echo ERROR bad setting; exit 2"\n',
     "save.service": '[Unit]\nStartLimitIntervalSec=0\n[Service]\nType=oneshot\nExecStart=sh -c "test ! -e /full"\n',
+    # Like Debian's PostgreSQL: systemd ignores the main process's failure, and the stop command fails after a crash.
+    "cluster.service": "[Service]\nType=forking\nPIDFile=/run/cluster.pid\n"
+    'ExecStart=-sh -c "sleep 1000 & echo $$! >/run/cluster.pid"\n'
+    'ExecStop=sh -c "sleep 1; kill $$(cat /run/cluster.pid)"\n',
     "save.timer": "[Timer]\nOnCalendar=*:*:0/2\nAccuracySec=1ms\n[Install]\nWantedBy=timers.target\n",
 }
 SPEC = """\
@@ -142,3 +146,22 @@ def test_host_entry_ignores_a_failed_unit_until_it_is_removed(operator: Operator
     operator.apply("host = []\n")
     wait_until(lambda: failing() == [True], "the unit is failing", 60)
     assert "ignore_services" in operator.output("qd config web-1")
+
+
+def test_adopted_unit_whose_stop_command_fails_after_a_crash_is_restarted_but_not_after_a_stop(
+    operator: Operator, host: NspawnHost
+) -> None:
+    operator.apply('[[daemon]]\nname = "cluster"\nunit = "cluster"\n')
+
+    def cluster() -> dict[str, Any]:
+        return next((row for row in operator.ask("daemons") if row["name"] == "cluster"), {})
+
+    before = wait_until(lambda: cluster().get("pid"), "the agent has started the unit", 30)
+    wait_until(lambda: cluster()["state"] == "running", "the unit runs", 30)
+    host.output(f"kill -SEGV {before}")
+    wait_until(lambda: cluster().get("pid") not in (None, before), "the agent has restarted the unit", 60)
+    wait_until(lambda: cluster()["state"] == "running", "the unit runs again", 30)
+    assert "killed by SIGSEGV" in operator.qd("failures").stdout
+
+    host.output("systemctl stop cluster")
+    wait_until(lambda: "stopped on its host" in cluster()["reason"], "the stop is accepted", 30)

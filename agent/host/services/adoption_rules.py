@@ -39,6 +39,8 @@ class ObservedState(NamedTuple):
     """True if systemd or the container engine is about to restart the service."""
     clean: bool = True
     """True unless the service failed. A requested stop and a successful exit are both clean."""
+    crashed_before_stop: bool = False
+    """True if the main process of a failed unit crashed, and systemd stopped the unit only to clean up."""
     masked: bool = False
     """True if the unit is masked, and so can't be started."""
     own_name: str = ""
@@ -207,7 +209,7 @@ def _transition_after_exit(
 
     was_stopping = previous is not None and previous.state == "stopping" and previous.clean
     # A stop that times out kills the service and leaves it `failed`, which is not a crash.
-    was_killed_by_stop = was_stopping and current.state == "failed"
+    was_killed_by_stop = was_stopping and current.state == "failed" and not current.crashed_before_stop
     if _has_failed(current) and not was_killed_by_stop:
         return _down_transition("crashed", current.reason or "it failed")
     if current.state in ("stopped", "failed"):

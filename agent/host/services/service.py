@@ -328,19 +328,19 @@ def unit_reason(result: str, status: int | None, code: int | None) -> str | None
     if result in ("", "success"):
         return None
     if result == "exit-code":
-        return _status_text(status) if status else START_FAILED
+        # The result may be that of a failed ExecStop=, after a signal has killed the main process.
+        return _exit_text(status, code) if status else START_FAILED
     if result == "signal" and status:
         return f"killed by {signal_text(status)}"
     text = _FAILURE_TEXTS.get(result, result.replace("-", " "))
     if result == "start-limit-hit" and status:
-        last_exit = (
-            f"killed by {signal_text(status)}" if code in (CLD_KILLED, CLD_DUMPED) else _status_text(status)
-        )
-        return f"{last_exit}; {text}"
+        return f"{_exit_text(status, code)}; {text}"
     return text
 
 
-def _status_text(status: int) -> str:
+def _exit_text(status: int, code: int | None) -> str:
+    if code in (CLD_KILLED, CLD_DUMPED):
+        return f"killed by {signal_text(status)}"
     explanation = _SYSTEMD_STATUSES.get(status)
     return f"exit status {status}" + (f" ({explanation})" if explanation else "")
 

@@ -265,6 +265,49 @@ def test_adopted_unit_that_is_killed_after_stop_on_host_stays_stopped(
     run_scenario(socket_folder, monkeypatch, scenario)
 
 
+@pytest.mark.parametrize(
+    ("code", "status", "main_exit_us", "signal_name", "reason"),
+    [
+        (os.CLD_KILLED, signal.SIGSEGV, 2_999, "crashed", "killed by SIGSEGV"),
+        (os.CLD_EXITED, 1, 2_999, "crashed", "exit status 1"),
+        (os.CLD_EXITED, 0, 2_999, "released", "stopped on its host"),  # pg_ctl stop
+        (os.CLD_KILLED, signal.SIGTERM, 2_999, "released", "stopped on its host"),  # kill
+        (os.CLD_EXITED, 143, 3_500, "released", "stopped on its host"),  # systemctl stop
+    ],
+)
+def test_adopted_unit_whose_stop_command_fails_has_crashed_only_if_its_process_failed_first(
+    tmp_path: Path,
+    socket_folder: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    code: int,
+    status: int,
+    main_exit_us: int,
+    signal_name: str,
+    reason: str,
+) -> None:
+    async def scenario(there: FakeSystemd) -> None:
+        there.add(NGINX, InactiveExitTimestampMonotonic=1_000, ActiveEnterTimestampMonotonic=2_000)
+        engine = EngineEvents(tmp_path)
+        engine.adoption.set_specs({"web": SPEC})
+        await engine.hears("started")
+        there.becomes(NGINX, "deactivating", "stop", ActiveExitTimestampMonotonic=3_000)
+        await async_wait_until(lambda: engine.adoption.all()[0].observed.state == "stopping", step_s=0.01)
+        there.becomes(
+            NGINX,
+            "failed",
+            "failed",
+            Result="exit-code",
+            ExecMainCode=code,
+            ExecMainStatus=int(status),
+            ExecMainExitTimestampMonotonic=main_exit_us,
+            InactiveEnterTimestampMonotonic=4_000,
+        )
+        assert reason in await engine.hears(signal_name)
+        assert bool(engine.adoption.hold_reasons) == (signal_name == "released")
+
+    run_scenario(socket_folder, monkeypatch, scenario)
+
+
 def test_crashed_adopted_unit_is_reported_and_restarted_only_without_restart_by_systemd(
     tmp_path: Path, socket_folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -11,6 +11,7 @@ import contextlib
 import itertools
 import logging
 import os
+import signal
 import syslog
 import time
 from collections.abc import Sequence
@@ -39,6 +40,8 @@ LONG_RESTART_DELAY_US = 60_000_000
 """Minimum `RestartSec=` at which a service that waits for its restart counts as down, or as a periodic task."""
 CACHED_CAUSES_MAX = 1000
 SIGTERM_STATUS = 143
+TERMINATING_SIGNALS = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM, signal.SIGPIPE)
+"""Signals that systemd counts as a clean exit of a daemon."""
 
 
 class UnitSnapshot(NamedTuple):
@@ -166,6 +169,20 @@ class UnitExitCauses:
             del self._causes[next(iter(self._causes))]
         self._causes[key] = cause
         return cause
+
+    async def crashed_before_stop(self, manager: SystemdConnection, name: str, path: str) -> bool:
+        """Returns True if the main process of a failed service exited uncleanly, although no stop was requested.
+
+        The unit's states don't show that. After a crash, systemd still runs `ExecStop=`, and with `ExecStart=-…` the
+        unit's result stays `success` meanwhile, as during a requested stop. Debian's PostgreSQL is such a unit.
+        """
+        unit = await read_snapshot(manager, path)
+        # Status 0 or a terminating signal means that an admin stopped the program directly, as with `pg_ctl stop`.
+        was_terminated = unit.code == os.CLD_KILLED and unit.status in TERMINATING_SIGNALS
+        if unit.status == 0 or was_terminated:
+            logger.debug("%s failed, but its main process exited cleanly", name)
+            return False
+        return await self.cause(manager.bus, name, unit) == "itself"
 
     async def failed_on_request(self, manager: SystemdConnection, name: str, path: str) -> bool:
         """Returns True if a service is `failed` only because it exited uncleanly at a requested stop.

@@ -32,6 +32,7 @@ from agent.host.services.systemd.unit_details import (
     read_job,
     unmet_condition,
 )
+from agent.host.services.systemd.unit_ends import UnitExitCauses
 from agent.process.event_log import wall_ms
 from discovery.error_log import log_and_ignore
 from discovery.errors import Refused, Unreachable
@@ -56,6 +57,7 @@ class SystemdManager(ManagerWatch):
         self._jobs: dict[str, tuple[str, ...]] = {}
         """Timer names of each watched timer-driven service, by service name."""
         self._failure_messages = FailureMessages()
+        self._exit_causes = UnitExitCauses()
 
     async def _receive_changes(self) -> None:
         bus = next((bus for bus in await find_buses() if bus.own or os.geteuid() == 0), None)
@@ -173,6 +175,9 @@ class SystemdManager(ManagerWatch):
         if state in ("failed", "restarting"):
             message = await self._failure_messages.message_of(own_name, changed_us, own=manager.bus.own)
             reason = with_message(reason, message)
+        crashed_before_stop = False
+        if state == "failed":
+            crashed_before_stop = await self._exit_causes.crashed_before_stop(manager, own_name, path)
 
         observed = ObservedState(
             exists=True,
@@ -183,6 +188,7 @@ class SystemdManager(ManagerWatch):
             restarts=restarts,
             restart_expected=state == "restarting",
             clean=is_clean,
+            crashed_before_stop=crashed_before_stop,
             masked=load == "masked",
             own_name=own_name,
             ended_at=str(changed_us) if state in ("failed", "stopped") else "",

@@ -100,6 +100,7 @@ def test_unit_state_follows_from_active_and_sub_state(active: str, sub: str, sta
     [
         ("success", 0, 1, None),
         ("exit-code", 3, 1, "exit status 3"),
+        ("exit-code", 11, 2, "killed by SIGSEGV"),  # ExecStop= failed after the crash
         ("signal", 9, 2, "killed by SIGKILL"),
         ("oom-kill", 9, 2, "killed: out of memory"),
         ("start-limit-hit", 1, 1, "exit status 1; failed too often in a row and is no longer restarted"),
