@@ -75,6 +75,8 @@ class LinkAuth:
         """Ids of nodes that logged in before gossip had reported them, by the fingerprint of their key."""
         self._unlisted_meshes = BoundedDict[str, bytes](UNKNOWN_NODES_MAX)
         """Public keys of unauthorized meshes that tried to log in, by fingerprint."""
+        self._backbone_callers = BoundedDict[str, bool](UNKNOWN_NODES_MAX)
+        """Fingerprints of the keys that have just tried a backbone login while this node isn't in the backbone pool."""
         self.routine_refusals: Counter[str] = Counter()
         """Refusals of known nodes and meshes, by code. They are part of normal operation, and no cause for a warning."""
         self._tasks = Tasks("links", PEER_ERRORS)
@@ -122,6 +124,9 @@ class LinkAuth:
             return self._member_login("member", member, pub, key_line)
         # A node in the gossip pool between meshes.
         if username == "backbone":
+            if self._federation.backbone.connections is None:
+                self._backbone_callers[key_fingerprint] = True
+                return None
             return self._member_login(
                 "backbone", self._federation.backbone.member(node_id(pub)), pub, key_line
             )
@@ -245,6 +250,13 @@ class LinkAuth:
         """Reports a refused connection, unless the refusal is routine. The listener itself counts all refusals."""
         if code == MISSING_PROOF:
             # A member that missed this node's upgrade sends no proof. After the refusal, it asks for the new record.
+            self.routine_refusals[code] += 1
+            return
+        if self._backbone_callers.pop(key_fingerprint or "", False):
+            # Other meshes keep calling a former publisher, which no longer knows their nodes after its restart.
+            logger.debug(
+                "backbone login from %s refused: routine, because this node isn't in that pool", addr[0]
+            )
             self.routine_refusals[code] += 1
             return
         node = self._unknown_nodes.get(key_fingerprint or "")

@@ -58,11 +58,14 @@ class World:
         self.mesh_role: str | None = None
         """Role of the key as the identity of another mesh."""
         meshes = SimpleNamespace(role_of=lambda *_: self.mesh_role)
+        off_backbone = SimpleNamespace(connections=None)
         self.logins = LinkAuth(
             me,
             swim=nobody,
             connections=nobody,
-            federation=SimpleNamespace(knows=self.known.__contains__, authorized_meshes=meshes),  # type: ignore[arg-type]
+            federation=SimpleNamespace(
+                knows=self.known.__contains__, authorized_meshes=meshes, backbone=off_backbone
+            ),  # type: ignore[arg-type]
             authority=Authority(Operators(self.home.operators_file), self._now),
             invitations=nobody,
             ssh_join=SshJoin(me, nobody, ring, Tasks("links")),
@@ -214,6 +217,31 @@ def test_only_nodes_that_gossip_does_not_report_soon_are_reported_as_refused(
 
     asyncio.run(run())
     assert fingerprint(blob_of(member.pub_openssh())) not in world.reported, "its turn came first"
+
+
+def test_backbone_login_on_node_outside_that_pool_is_routine_but_other_logins_of_its_key_are_reported(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("agent.node.link_auth.INTRODUCED_WITHIN_S", 0.0)
+    publisher = Identity.from_seed(b"p" * 32)
+    world.reported.clear()
+
+    async def run() -> None:
+        logins = world.logins
+        async with listening(authorise=logins.authorise, on_refused=logins.on_refused) as (_, addr):
+            with pytest.raises(Refused, match="login"):
+                await dial(addr, identity=publisher, username="backbone", expect_pub=None)
+            await async_wait_until(lambda: logins.routine_refusals["login"] == 1)
+            assert world.reported == []
+
+            with pytest.raises(Refused, match="login"):
+                await dial(addr, identity=publisher, username="op", expect_pub=None)
+            await async_wait_until(lambda: world.reported)
+        await logins.close()
+
+    asyncio.run(run())
+    assert world.reported == [fingerprint(blob_of(publisher.pub_openssh()))]
+    assert world.logins.routine_refusals["login"] == 1
 
 
 def test_repeated_refusals_are_counted_in_one_event(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
