@@ -127,7 +127,10 @@ def _spellings_of(secret: str) -> set[str]:
     """
     pieces = {line.strip() for line in secret.splitlines()}
     if secret.startswith(("Bearer ", "Basic ")):
-        pieces.add(secret.splitlines()[0].partition(" ")[2].strip())
+        scheme, _, credentials = secret.splitlines()[0].partition(" ")
+        pieces.add(credentials.strip())
+        if scheme == "Basic":
+            pieces.update(_basic_password(credentials).splitlines())
     url = _URL.fullmatch(secret.strip())
     if url is not None:
         pieces |= _url_credentials(url[2])
@@ -140,6 +143,15 @@ def _spellings_of(secret: str) -> set[str]:
         # Readers expand, drop or collapse whitespace to make a line printable.
         spellings |= {piece.replace("\t", "    "), piece.replace("\t", ""), " ".join(piece.split())}
     return {spelling for spelling in spellings if len(spelling) >= SECRET_MIN_CHARS}
+
+
+def _basic_password(credentials: str) -> str:
+    """Returns the password in the base64 part of a Basic authorization value; empty if that part isn't base64."""
+    try:
+        login = base64.b64decode(credentials)
+    except ValueError:
+        return ""
+    return host_text(login).partition(":")[2]
 
 
 def _url_credentials(after_scheme: str) -> set[str]:

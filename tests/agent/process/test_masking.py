@@ -68,6 +68,12 @@ def test_known_secret_is_masked_in_each_spelling_unless_it_is_too_short(source: 
     assert mask(source, text) == "•••, " * 6 + "no"
 
 
+def test_password_of_a_basic_authorization_value_is_masked_but_not_its_user() -> None:
+    for secret in (b"Basic YW5uOmhvcnNlOnN0YXBsZQ==\n", b"Basic no-base64", "Basic sécret".encode()):
+        remember_secret(secret)
+    assert mask(Source.DAEMON_LOG, "ann:horse:staple, no-base64, sécret") == "ann:•••, •••, •••"
+
+
 def test_each_line_of_a_private_key_is_masked() -> None:
     key = ["-----BEGIN KEY-----", "QUJD" * 16, "REVG" * 16, "R0hJ=="]
     remember_secret("\n".join(key).encode())
