@@ -37,6 +37,7 @@ BOOT_WAIT_S = 300  # disks.md: nothing is missing so soon after a boot
 ARRAY_S, POOL_S = 60, 1800  # hardware.md: a lost member; errors that only ZFS has counted
 LOG_S = 60 + ARRAY_S  # hardware.md: errors in two different minutes
 UNWATCHED_S = 45  # from the reading that failed to its row
+TWINS_END_S = 180  # hosts.md: from the stop of a clone until its node accepts commands again
 ASK_SYSTEMD_S, ASK_ENGINE_S = 60, 30  # alerts.md: the time between the readings of an idle agent
 BACK_WITHIN_S = 180  # states.md: a host that was shut down
 POWER_CUT_S = 180  # alerts.md: the wait for all hosts

@@ -78,6 +78,8 @@ class Drill:
     """A second trouble beside the first, and its message. Without an action: a second message of the first trouble."""
     after_cure: str = ""
     """The title of an event that the cure may bring beside the end."""
+    end_s: float = END_S
+    """The maximum time from the cure to `over:`."""
     lasts_s: int = 40
     """How long the trouble lasts after its message. A repetition or a false end has that long to show."""
     quiet_s: float = bound_s("service failed", CRASH_S)
@@ -245,7 +247,7 @@ class Run:
         def ends() -> list[Message]:
             return [each for each in self.outcome.messages[before:] if each.is_end]
 
-        self._listen(END_S, lambda: len(ends()) >= count)
+        self._listen(self._drill.end_s, lambda: len(ends()) >= count)
         self._listen(AFTER_END_S)
         self._expected += ends()[:count]
         if title := self._drill.after_cure:
@@ -253,7 +255,9 @@ class Run:
                 each for each in self.outcome.messages[before:] if each.title.startswith(title)
             ][:1]
         if len(ends()) < count:
-            self.outcome.faults.append(f"{len(ends())} of {count} ends within {END_S} s after the cure")
+            self.outcome.faults.append(
+                f"{len(ends())} of {count} ends within {self._drill.end_s:g} s after the cure"
+            )
 
     def _listen(self, seconds: float, until: Callable[[], object] = lambda: False) -> None:
         end_s = time.monotonic() + seconds

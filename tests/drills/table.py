@@ -22,6 +22,7 @@ from tests.drills.bounds import (
     POWER_CUT_S,
     RESTART_LOOP_S,
     STRANDED_S,
+    TWINS_END_S,
     UNWATCHED_S,
     check_notice_s,
 )
@@ -105,7 +106,8 @@ HOST = [
     Drill("clone", prepare=(s.boot_clone, s.CLONE_IS_REFUSED),
           do=unplug("web-3"), cure=(boot("web-3"), unplug("clone")), rings=host_down("no answer"), lasts_s=60),
     Drill("twins", do=("systemctl stop quarterdeck", s.boot_clone, s.all_alive, "systemctl start quarterdeck"),
-          cure=unplug("clone"), rings=Rings("not watched", "web-3", "10.98.0.14, 10.98.0.15", UNWATCHED_S, at_once=True)),
+          cure=unplug("clone"), rings=Rings("not watched", "web-3", "10.98.0.14, 10.98.0.15", UNWATCHED_S, at_once=True),
+          end_s=TWINS_END_S + UNWATCHED_S),
     Drill("snapshot-restored", prepare=(f"cp -a {s.STATE} /srv/snapshot", qd("run web-3 -- true"), pause(10)),
           do=unplug("web-3"), cure=(s.restore_snapshot, boot("web-3")), rings=host_down("no answer"),
           verify=(qd("run web-3 -- true"), shown("status", "all healthy"), "! qd doctor | grep WRONG")),

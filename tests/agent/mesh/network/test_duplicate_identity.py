@@ -32,6 +32,19 @@ def test_old_process_reporting_after_new_one_is_duplicate() -> None:
     assert twins.problems() == []
 
 
+def test_finding_ends_within_two_report_lifetimes_after_one_host_has_stopped() -> None:
+    clock = [0.0]
+    twins = DuplicateIdentity(lambda text: None, lambda: clock[0])
+    # The second host stops at 1 s. The next report of the first one reaches this member as late as it can still count.
+    for at_s, start in ((0, 1), (1, 2), (REPORT_MAX_AGE_S, 1), (REPORT_MAX_AGE_S + 15, 1)):
+        clock[0] = at_s
+        twins.observe(9, encode_process("web1", f"b:{start}", start))
+    clock[0] = 2 * REPORT_MAX_AGE_S - 1
+    assert len(twins.problems()) == 1
+    clock[0] = 2 * REPORT_MAX_AGE_S
+    assert twins.problems() == []
+
+
 def test_finding_that_members_pass_to_and_fro_still_ends() -> None:
     clock = [0.0]
     one, other = (DuplicateIdentity(lambda text: None, lambda: clock[0]) for _ in range(2))
