@@ -88,6 +88,12 @@ BTRFS = "mkfs.btrfs -q -L data -d raid1 -m raid1 /dev/drive-[cd]; udevadm settle
 MEND_BTRFS = "umount /mnt; btrfs device scan; mount /mnt; btrfs scrub start -B /mnt || true; btrfs device stats -z /mnt"
 THIN_POOL = "vgcreate my-vg /dev/drive-c; lvcreate -y -L 100M -T my-vg/pool -V 1G -n guest"
 FILL_GUEST = "dd if=/dev/zero of=/dev/my-vg/guest bs=1M oflag=direct count={}"
+IDLE_EXT4_ON_A = (
+    "mkfs.ext4 -q -E lazy_itable_init=0 /dev/drive-a",
+    mounted("ext4", "/dev/drive-a", "nofail,no_prefetch_block_bitmaps"),
+    "sync",
+)
+"""Turns off the background work of a new ext4, which would hit a broken drive and make the file system read-only too."""
 READ_A = (
     "systemd-run sh -c 'while :; do dd if=/dev/drive-a of=/dev/null count=1 iflag=direct; sleep 15; done'"
 )
@@ -173,8 +179,7 @@ STORAGE = [
           is_recorded=True),
     Drill("btrfs-loses-disk", prepare=(BTRFS, mounted("btrfs", "/dev/drive-c"), shown("hardware web-3 --refresh", "data")),
           do=(pull("d"), WRITE), cure=(push("d"), MEND_BTRFS), rings=hardware("pool data", "degraded"), is_recorded=True),
-    Drill("drive-gives-errors", prepare=("mkfs.ext4 -q -E lazy_itable_init=0 /dev/drive-a", mounted("ext4", "/dev/drive-a"),
-                                         "sync", shown("hardware web-3 --refresh", "Drill Disk")),
+    Drill("drive-gives-errors", prepare=(IDLE_EXT4_ON_A, shown("hardware web-3 --refresh", "Drill Disk")),
           do=(machine(QemuHost.break_drive, "a"), READ_A), rings=hardware("drive /dev/sd", "kernel, DRILL-A", LOG_S),
           is_recorded=True),
     Drill("thin-pool-full", usually_on=NEW,
