@@ -10,6 +10,7 @@ from collections import Counter
 from pathlib import Path
 
 from agent.chain.record import Dispatched, Record, decode
+from agent.chain.replication.feed_tables import NUMBER_BITS
 from tests.fleet.harness import Agent, Fleet
 
 RECORD_DELAY_MS = 600
@@ -29,6 +30,17 @@ def stored_chains(fleet: Fleet, agent: Agent) -> bytes:
     """Returns the committed records of a node's chains. So a test can wait until a node knows something of another one.
     The files have a record earlier, while its commit still waits for the disk. The gaps keep a search within one record."""
     return bytes(1024).join(_committed_blobs(node_folder(fleet, agent) / "chains.db"))
+
+
+def chain_sizes(fleet: Fleet, agent: Agent) -> Counter[str]:
+    """Returns the size in bytes of the records that a node stores, by chain. Copies of journals are chains too."""
+    query = f"""
+        SELECT chain, sum(length(blob) + length(sig)) FROM records
+        JOIN feeds ON feeds.id = records.id >> {NUMBER_BITS} GROUP BY chain
+    """
+    path = node_folder(fleet, agent) / "chains.db"
+    with contextlib.closing(sqlite3.connect(f"{path.as_uri()}?mode=ro", uri=True)) as db:
+        return Counter(dict(db.execute(query)))
 
 
 def _committed_blobs(path: Path) -> list[bytes]:

@@ -10,9 +10,12 @@ import tempfile
 from collections import Counter
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import Any
 
+from agent.chain.replication.store_upkeep import RETENTION
+from agent.chain.verify import NODE_CHAIN
 from agent.core.lists import LISTS
 from agent.patches.package_state import REFRESH_FILE
 from agent.process.nursery import Nursery
@@ -20,6 +23,7 @@ from discovery.errors import Unreachable
 from tests.fleet.alert_receiver import AlertReceiver
 from tests.fleet.harness import BIN, ROOT, Agent, Fleet
 from tests.fleet.month.clock import DAY_S, Clock
+from tests.fleet.node_files import chain_sizes
 from tests.fleet.stand_in_apt import StandInApt
 from tests.fleet.terminal import Terminal
 from tests.fleet.web_site import WebSite
@@ -30,6 +34,8 @@ HOSTS = (*STEADY, *UNSTEADY)
 CHECKS, FLAPPING = 10, 3
 AGE_DAYS = 53
 """Calm days before the month. They fill the journals."""
+FULL_COPY_BYTES = 0.95 * RETENTION[NODE_CHAIN][0]
+"""The size from which a copy of a journal counts as full."""
 SPEC = """
 [[daemon]]
 name = "app-{version}"
@@ -89,13 +95,28 @@ class Month:
         self._qd("contacts", "add", "phone", self.receiver.url)
         self._apply_spec()
         self.pass_time(AGE_DAYS * DAY_S)
-        copies, sizes = list(self.fleet.home.glob("state/alpha/?/chains.db")), [0]
+        self._copy_all_journals()
 
-        def are_copied() -> bool:
-            sizes.append(sum(file.stat().st_size for file in copies))
-            return sizes[-1] == sizes[-2] > len(HOSTS) * 50e6
+    def _copy_all_journals(self) -> None:
+        """Gives each host a full copy of every other host's journal.
 
-        wait_until(are_copied, "the journals are full and copied", 1200, step_s=4)
+        A journal has three copies. While one of their hosts is down, the remaining host takes a fourth, and keeps it.
+        That growth ends at the limit of a copy, but would look like a leak if it happened late in the month.
+        """
+        for name in UNSTEADY:
+            running = [self.fleet.agents[host] for host in HOSTS if host != name]
+            self.fleet.agents[name].stop()
+            wait_until(partial(self._have_full_copies, running), f"full copies without {name}", 600, step_s=2)
+            self.fleet.agents[name].start()
+            self._wait_for_hosts()
+
+    def _have_full_copies(self, agents: list[Agent]) -> bool:
+        journals = {agent: NODE_CHAIN + agent.wait("node.ready")["id"] for agent in agents}
+        for holder in agents:
+            sizes = chain_sizes(self.fleet, holder)
+            if any(sizes[journals[writer]] < FULL_COPY_BYTES for writer in agents if writer is not holder):
+                return False
+        return True
 
     def live_day(self) -> None:
         self.day += 1
