@@ -5,6 +5,7 @@ Every `qd` of the tests runs there, so that no command reaches the machine that 
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import shlex
@@ -12,6 +13,7 @@ import shutil
 import subprocess
 import sys
 import tempfile
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -39,8 +41,8 @@ export UV_PYTHON_INSTALL_MIRROR=file:///srv/python UV_PYTHON_DOWNLOADS_JSON_URL=
 """
 """The network has no way out, so packages and the agent's Python come from folders that the manual's settings name."""
 INSTALL = """\
-python3 -m venv --without-pip ~/.local/quarterdeck
-~/.local/quarterdeck/bin/python $(ls /srv/wheels/pip-*.whl)/pip install --quiet pip quarterdeck
+python3 -m venv --without-pip ~/{venv}
+~/{venv}/bin/python $(ls /srv/wheels/pip-*.whl)/pip install --quiet pip quarterdeck
 """
 """The template has no python3-venv, so pip comes from its wheel."""
 UV_SETTINGS = 'offline = true\nno-index = true\nfind-links = ["/srv/wheels"]\n'
@@ -107,7 +109,7 @@ class Operator:
 
         def install(folder: Path) -> None:
             build_wheel(ROOT, self.machine.root / "srv/wheels")
-            self.output(INSTALL)
+            self.output(INSTALL.format(venv=".local/quarterdeck"))
             run("cp", "-a", self.home / ".local", folder)
 
         run("cp", "-anT", made_once(shared / "installed", install), self.home / ".local")
@@ -183,6 +185,21 @@ class Operator:
         own_wheels = f"{version}/quarterdeck-*.whl {version}/asyncssh-*.whl"
         self.output(f"python -m pip install -q --no-deps --target qd-{version} {own_wheels}")
         return f"PYTHONPATH=qd-{version} python -m tui.cli"
+
+    @contextlib.contextmanager
+    def using_release(self, version: str) -> Iterator[None]:
+        """Makes `qd` the program of a released version, until the block ends."""
+        if not (self.home / version).exists():
+            wheels = shutil.copytree(dependency_wheels(), self.machine.root / "srv" / version)
+            with tempfile.TemporaryDirectory() as source:
+                build_wheel(code_of(version, Path(source), "."), wheels)
+            self.output(f"export PIP_FIND_LINKS=/srv/{version}; {INSTALL.format(venv=version)}")
+        profile = (self.home / ".profile").read_text()
+        self.write(".profile", f"{profile}export PATH=~/{version}/bin:$PATH\n")
+        try:
+            yield
+        finally:
+            self.write(".profile", profile)
 
     def python_of(self, node: str) -> Any:
         """Returns what an agent reports about its Python. The page lacks it while the agent is slow to answer."""

@@ -19,7 +19,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from tests.fleet.harness import Agent, Fleet
-from tests.stored.releases import argv, environment
+from tests.stored.releases import COMMITS, argv, environment, is_since
 from tests.waiting import wait_until
 
 HERE = Path(__file__).parent
@@ -28,6 +28,7 @@ LAYOUTS = ("from-desk", "from-first-host")
 MESH = "lab"
 DESK = "desk"
 HOSTS = ("web-1", "web-2", "web-3")
+COPYING_RELEASES = [version for version in COMMITS if not is_since(version, "0.7.0")]
 COPIED_KEY = "ops2"
 """Comment of the key that a person added on web-1 with the role `operate`, and that later hosts inherited."""
 LOCAL_KEY = "ops3"

@@ -155,6 +155,20 @@ status = ["200-299", 401]
 enabled = false
 """
 """Added to the spec since 0.6.0."""
+SETTINGS_0_7 = """
+[[host]]
+on = "all"
+check_images = false
+
+[[patch]]
+name = "containers"
+schedule = "0 4 29 2 *"
+timezone = "UTC"
+on = "all"
+images = ["shop"]
+packages = false
+"""
+"""Added to the spec since 0.7.0."""
 REMOVED_CHECK = """
 [[check]]
 name = "retired"
@@ -231,6 +245,7 @@ def spec_of(version: str) -> str:
         "0.4.0": CHECKS,
         "0.5.0": CHECKS_0_5,
         "0.6.0": SETTINGS_0_6,
+        "0.7.0": SETTINGS_0_7,
     }
     return "".join(text for first, text in additions.items() if is_since(version, first))
 

@@ -25,6 +25,7 @@ COMMITS = {
     "0.4.0": "f7532ca",
     "0.5.0": "19ee47b",
     "0.6.0": "ef58695",
+    "0.7.0": "14eb9ce",
 }
 LATEST_RELEASE = list(COMMITS)[-1]
 ROOT = Path(__file__).parents[2]
@@ -55,7 +56,8 @@ def code_of(version: str, folder: Path, *more: str) -> Path:
             "on a Python built for old C libraries, 0.1.0 and 0.2.0 don't start, and 0.3.0 runs no command"
         )
     shutil.copytree(_compiled_code(version), folder, dirs_exist_ok=True)
-    shutil.copytree(RELEASED_ASYNCSSH, folder / "asyncssh", dirs_exist_ok=True)
+    if not is_since(version, "0.7.0"):
+        shutil.copytree(RELEASED_ASYNCSSH, folder / "asyncssh", dirs_exist_ok=True)
     if more:
         _extract(version, folder, more)
     return folder

@@ -14,6 +14,7 @@ from tests.fleet.harness import Fleet
 from tests.fleet.machines import fingerprint, role_at
 from tests.stored.deployed import (
     COPIED_KEY,
+    COPYING_RELEASES,
     DESK,
     HOSTS,
     LAYOUTS,
@@ -22,7 +23,7 @@ from tests.stored.deployed import (
     DeployedMesh,
     open_deployed,
 )
-from tests.stored.releases import COMMITS, code_of, releases_to_run
+from tests.stored.releases import code_of, releases_to_run
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.fleet
@@ -82,7 +83,7 @@ def invitation(mesh: DeployedMesh, machine: str, via: str, code: Path | None = N
 
 
 @pytest.mark.parametrize("layout", LAYOUTS)
-@pytest.mark.parametrize("version", COMMITS)
+@pytest.mark.parametrize("version", COPYING_RELEASES)
 def test_upgrade_disables_the_copied_keys_and_keeps_all_others(
     tmp_path: Path, version: str, layout: str
 ) -> None:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.stored.deployed import HOSTS, LAYOUTS, MESH, DeployedMesh, open_deployed
+from tests.stored.deployed import COPYING_RELEASES, HOSTS, LAYOUTS, MESH, DeployedMesh, open_deployed
 from tests.stored.releases import COMMITS, code_of, is_since, releases_to_run
 
 CREATED = "the comment of a new file"
@@ -53,7 +53,7 @@ def expected_lines(mesh: DeployedMesh, version: str, entries: list[str]) -> list
 
 @pytest.mark.main_path
 @pytest.mark.parametrize("layout", LAYOUTS)
-@pytest.mark.parametrize("version", COMMITS)
+@pytest.mark.parametrize("version", COPYING_RELEASES)
 def test_stored_host_has_the_lines_of_its_inviter_before_its_own_key(
     tmp_path: Path, version: str, layout: str
 ) -> None:
@@ -86,7 +86,7 @@ def test_desk_commands_all_stored_hosts_before_and_after_an_upgrade(tmp_path: Pa
 
 
 @pytest.mark.fleet
-@pytest.mark.parametrize("version", COMMITS)
+@pytest.mark.parametrize("version", COPYING_RELEASES)
 def test_second_join_of_a_release_appends_a_block_after_the_own_key(tmp_path: Path, version: str) -> None:
     code = code_of(version, tmp_path / "code")
     with open_deployed(version, tmp_path, "from-first-host") as mesh:

@@ -300,7 +300,7 @@ def test_incident_file_order_and_job_of_0_3_0_open(opened: OpenedHome) -> None:
 
 
 @pytest.mark.slow_variants
-@pytest.mark.parametrize("version", ["0.4.0", "0.5.0", "0.6.0"])
+@pytest.mark.parametrize("version", ["0.4.0", "0.5.0", "0.6.0", "0.7.0"])
 def test_stored_secret_and_contact_have_their_values(tmp_path: Path, version: str) -> None:
     with Fleet(unpack_home(version, tmp_path)) as fleet:
         fleet.agent("n1", mesh="lab").start().wait("node.ready")
@@ -318,7 +318,7 @@ def test_stored_secret_and_contact_have_their_values(tmp_path: Path, version: st
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("version", ["0.4.0", "0.5.0", "0.6.0"])
+@pytest.mark.parametrize("version", ["0.4.0", "0.5.0", "0.6.0", "0.7.0"])
 def test_stored_check_history_and_heartbeat_run_are_known(tmp_path: Path, version: str) -> None:
     """Both expire, so the clock is set to an hour after the recording."""
     home = unpack_home(version, tmp_path)
@@ -347,7 +347,7 @@ def test_stored_check_history_and_heartbeat_run_are_known(tmp_path: Path, versio
     assert [(run["node"], run["ok"]) for run in backup["results"]] == [("n1", True)]
 
 
-@pytest.mark.parametrize("version", ["0.5.0", "0.6.0"])
+@pytest.mark.parametrize("version", ["0.5.0", "0.6.0", "0.7.0"])
 @pytest.mark.slow_variants
 def test_stored_report_schedule_and_ping_token_still_apply(tmp_path: Path, version: str) -> None:
     with Fleet(unpack_home(version, tmp_path)) as fleet:
