@@ -14,7 +14,7 @@ from discovery.wording import some_names
 if TYPE_CHECKING:
     from discovery.member import Record
 
-LEVEL = 7
+LEVEL = 8
 """Feature level of this version. Raise it in a release with a feature that other nodes must detect."""
 JOBS = ORDERS = ROLE_APPEND = WORKSTATIONS = PLANNED_ENDS = ABSENCE = UNDOING = KEEPING_COPIES = 3
 STANDING_IN = 2

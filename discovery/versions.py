@@ -1,0 +1,51 @@
+"""Decides what a node of another version may do. No other module compares versions.
+
+A mesh runs one version, except during an upgrade. Each node advertises its level: 7 for 0.7.0, 8 for 0.8.0.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import TYPE_CHECKING
+
+from discovery.errors import Refused
+from discovery.wording import some_names
+
+if TYPE_CHECKING:
+    from discovery.member import Record
+
+LEVEL = 8
+OLDEST_PEER_LEVEL = 7
+"""Agents from this level on can run beside this version. Older ones are kept out of the mesh."""
+
+
+def _level(node: Record | Mapping[str, object]) -> int:
+    level = node.get("level") if isinstance(node, Mapping) else node.level
+    return level if isinstance(level, int) else 0
+
+
+def runs_this_version(node: Record | Mapping[str, object]) -> bool:
+    """`node` is a gossip record, a row of the node list, or an agent's response to `hello` or `challenge`."""
+    return _level(node) == LEVEL
+
+
+def is_too_old(node: Record | Mapping[str, object]) -> bool:
+    """Returns True if the node can't run beside this version."""
+    return _level(node) < OLDEST_PEER_LEVEL
+
+
+def other_version(*names: str) -> str:
+    """Returns the message for hosts that run another version than this program."""
+    runs = "run" if len(names) > 1 else "runs"
+    return f"{some_names(sorted(names))} {runs} another version of Quarterdeck; finish the upgrade with `qd deploy`"
+
+
+def require_one_version(live_hosts: Iterable[Record | Mapping[str, object]]) -> None:
+    """Raises Refused `old_build` if one of these hosts runs another version, which may misread a spec or a job.
+
+    Leave out workstations and consoles, because they block nothing.
+    """
+    others = [host for host in live_hosts if not runs_this_version(host)]
+    if others:
+        names = (str(host["name"]) if isinstance(host, Mapping) else host.name for host in others)
+        raise Refused("old_build", other_version(*names))
