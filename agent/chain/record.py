@@ -16,6 +16,7 @@ from typing import Annotated, Any
 import msgspec
 from msgspec import Meta
 
+from agent.migrations import upgrade
 from discovery.errors import RemoteError
 
 VERSION = 1
@@ -115,7 +116,7 @@ def encode(record: Record) -> bytes:
 
 
 def decode(blob: bytes) -> Record:
-    """Returns the record in these bytes. Raises EmptyRecord, UnsupportedVersion or another RemoteError."""
+    """Returns the record in these bytes, in today's format. Raises EmptyRecord, UnsupportedVersion or another RemoteError."""
     if not blob:
         raise EmptyRecord
     if blob[0] not in SUPPORTED:
@@ -123,9 +124,11 @@ def decode(blob: bytes) -> Record:
     if len(blob) > RECORD_MAX_BYTES:
         raise RemoteError(f"chain record of {len(blob)} bytes exceeds {RECORD_MAX_BYTES}")
     try:
-        return _decode.decode(memoryview(blob)[1:])
+        record = _decode.decode(memoryview(blob)[1:])
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         raise RemoteError(f"chain record can't be decoded: {error}") from error
+    upgrade(record)
+    return record
 
 
 def is_readable(blob: bytes) -> bool:

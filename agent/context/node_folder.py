@@ -18,6 +18,7 @@ import msgspec
 from agent.chain.journal.journal import FACTS_KEPT_ON_REKEY, Journal, read_facts
 from agent.chain.journal.postmortem import STATE_CHANGED_KIND, STOPPING_KIND
 from agent.core.settings.config import Settings
+from agent.migrations import migrate
 from agent.process.event import Event
 from agent.process.event_log import KEYS
 from agent.process.home import Home, RunEntry, make_identity, read_identity, write_private
@@ -80,8 +81,6 @@ class NodeFolder:
             self.secrets.load()
 
         journal_file = self.path / "journal.db"
-        # If the key is new but a journal exists, the old key was lost. Rescue the settings from that journal.
-        old_settings = read_facts(journal_file) if self.fresh else {}
         self._reserve = DiskReserve(self.path)
         self._reserve.prepare()
         wrote_before = self.ran_before and not self.fresh
@@ -93,6 +92,11 @@ class NodeFolder:
 
         The node then writes nothing and refuses all ops, but still joins its mesh to report the problem.
         """
+        if not self.read_only:
+            migrate(self.path)
+
+        # If the key is new but a journal exists, the old key was lost. Rescue the settings from that journal.
+        old_settings = read_facts(journal_file) if self.fresh else {}
         self.journal = Journal(journal_file, self.identity, wrote_before=wrote_before, read_only=disk_error)
         self.journal.disk_reserve = self._reserve
 

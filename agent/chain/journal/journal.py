@@ -42,10 +42,11 @@ LAST_PORT = "last_port"
 START_MS = "start_ms"
 HANDOVER = "handover"
 REMEMBERED = "remembered"
+PEERS = "met"
 TAGS = "tags"
 
 
-FACTS_KEPT_ON_REKEY = (STANDING, OVERRIDE, CRASHES, LAST_PORT, REMEMBERED, TAGS)
+FACTS_KEPT_ON_REKEY = (STANDING, OVERRIDE, CRASHES, LAST_PORT, PEERS, TAGS)
 """Keys of the values that a node copies from its old journal when it gets a new identity key."""
 
 

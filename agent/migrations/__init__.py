@@ -1,0 +1,54 @@
+"""Converts the data that earlier releases stored, so that all other code reads only today's formats.
+
+`migrate` converts the files of a folder when it is opened. Signed records can't be rewritten, so `upgrade` converts
+each one in memory when it is decoded.
+
+No marker says that a folder is up to date, because the previous release may write to it again after a rollback. Each
+step recognises old data by its content, and writes only what the previous release can read.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, Protocol
+
+from agent.migrations import peer_addresses
+from agent.migrations.rewrite import MALFORMED
+from discovery.error_log import log_and_continue, log_and_ignore
+
+logger = logging.getLogger(__name__)
+
+FOLDER_STEPS: tuple[Callable[[Path], None], ...] = (peer_addresses.add_times,)
+"""Each step converts its own files with a function of `rewrite`, and does nothing in a folder without them."""
+
+RECORD_STEPS: dict[str, Callable[[dict[str, Any]], None]] = {}
+"""The step for each kind of record. A step changes the decoded body in place, and leaves a current body as it is."""
+
+
+class DecodedRecord(Protocol):
+    @property
+    def kind(self) -> str: ...
+
+    @property
+    def body(self) -> dict[str, Any] | None: ...
+
+
+def migrate(folder: Path) -> None:
+    """Converts the old files in a configuration folder, or in a node's state folder that the caller has locked.
+
+    Never raises. A step that fails, as on a full disk, changes nothing and runs again at the next call.
+    """
+    for step in FOLDER_STEPS:
+        with log_and_continue(logger, f"migrating {folder.name}"):
+            step(folder)
+
+
+def upgrade(record: DecodedRecord) -> None:
+    """Converts the body of a record that was just decoded. The signed bytes and their hash stay as they are."""
+    step = RECORD_STEPS.get(record.kind)
+    if step is not None and record.body is not None:
+        # Any member can write any body. The reader of the record rejects a malformed one.
+        with log_and_ignore(logger, "upgrading a record", *MALFORMED):
+            step(record.body)
