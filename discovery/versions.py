@@ -49,3 +49,16 @@ def require_one_version(live_hosts: Iterable[Record | Mapping[str, object]]) -> 
     if others:
         names = (str(host["name"]) if isinstance(host, Mapping) else host.name for host in others)
         raise Refused("old_build", other_version(*names))
+
+
+def may_get_new_secrets(node: Record, *, after_removal: bool) -> bool:
+    """Returns True if a node may be sent a new mesh key, secret or contact.
+
+    A host of another version may not enforce a removal as this version does, and could pass them on to the removed node.
+    """
+    return runs_this_version(node) or not (after_removal and node.is_host)
+
+
+def secrets_withheld(*names: str) -> str:
+    """Returns the message for hosts that `may_get_new_secrets` excludes."""
+    return f"after a removal or revocation, only hosts of this version get new keys and secrets, and {other_version(*names)}"

@@ -242,6 +242,13 @@ class AdminState(msgspec.Struct, frozen=True):
     stolen: frozenset[str] = frozenset()
     """Ids of the nodes that are never admitted again."""
 
+    @property
+    def has_removal(self) -> bool:
+        """True if operators have locked out or forgotten a node, or revoked a key. `qd undeploy` forgets its host."""
+        ends = (node.ended for node in self.nodes.values())
+        has_forgotten = any(ended is not None and ended.incarnation is not None for ended in ends)
+        return has_forgotten or self.lock_out is not None or bool(self.cuts)
+
     def is_locked_out(self, node: str) -> bool:
         """Returns True if a node was reported stolen, or won't get the new mesh key of a lock-out in progress."""
         lock_out = self.lock_out
