@@ -1,6 +1,6 @@
 """Sends a notification to one receiver: by HTTP, through Apprise, or to a program.
 
-This process sends `json://` itself, with h11. Apprise takes much memory, so it runs in a process of its own, which
+This process sends `json://` itself. Apprise takes much memory, so it runs in a process of its own, which
 ends after sending.
 """
 
@@ -10,7 +10,6 @@ import asyncio
 import base64
 import logging
 import os
-import re
 import socket
 import string
 import sys
@@ -20,7 +19,6 @@ from http import HTTPStatus
 from typing import Any
 from urllib.parse import quote, unquote, urlsplit
 
-import h11
 import msgspec
 
 from agent.alerts.deliver.sessions import STORE_PREFIX, Sessions
@@ -35,6 +33,7 @@ from agent.alerts.records.send_attempt import (
 )
 from agent.alerts.route.receivers import Receiver, ReceiverProblem, Receivers
 from agent.core.lists.alerts import CRITICAL
+from agent.process.http_client import BadResponse, HttpExchange, InvalidRequest, NoResponse
 from agent.process.masking import Source, mask
 from agent.process.program import Program
 from agent.process.run_program import START_ERRORS, run_to_end, status_of
@@ -50,9 +49,7 @@ RESPONSE_TIMEOUT_S = 60.0
 """Timeout for a receiver's response. Long, because retrying a slow receiver early would notify it twice."""
 PROGRAM_S = 60.0
 PING_S = 12.0
-HEADERS_MAX = 100
-NO_HTTP = "did not send an HTTP response"
-_STATUS_LINE = re.compile(rb"\s*HTTP/\S*\s+(\S+)")
+READ_BYTES = 4096
 APPRISE_TYPES = {"firing": "failure", "over": "success", "test": "info"}
 """Apprise's names for the kinds of notifications."""
 Connected = Callable[[], Awaitable[object]]
@@ -163,7 +160,7 @@ async def check_url(receiver: Receiver) -> None:
         await _by_apprise(SendRequest(receiver.url, action="check", is_confined=receiver.is_confined))
 
 
-def _build_post(parser: h11.Connection, url: str, notification: Notification) -> tuple[str, int, bytes]:
+def _build_post(exchange: HttpExchange, url: str, notification: Notification) -> tuple[str, int, bytes]:
     """Returns the host, port and HTTP request for posting a notification to a `json://` URL."""
     try:
         parts = urlsplit(url)
@@ -184,29 +181,27 @@ def _build_post(parser: h11.Connection, url: str, notification: Notification) ->
     named = f"[{host}]" if ":" in host else host
     authority = f"{named}:{port}" if parts.port else named
     headers = [
-        (b"Host", authority.encode()),
-        (b"User-Agent", b"Quarterdeck"),
-        (b"Accept", b"*/*"),
-        (b"Content-Type", b"application/json"),
-        (b"Content-Length", b"%d" % len(body)),
-        (b"Connection", b"close"),
+        ("Host", authority.encode()),
+        ("User-Agent", b"Quarterdeck"),
+        ("Accept", b"*/*"),
+        ("Content-Type", b"application/json"),
+        ("Content-Length", b"%d" % len(body)),
+        ("Connection", b"close"),
     ]
     if parts.username is not None:
         login = f"{unquote(parts.username)}:{unquote(parts.password or '')}"
-        headers.append((b"Authorization", b"Basic " + base64.b64encode(login.encode())))
+        headers.append(("Authorization", b"Basic " + base64.b64encode(login.encode())))
     # Escapes only what HTTP forbids in a path: spaces and non-ASCII characters.
     target = quote(parts.path or "/", safe=string.punctuation)
     try:
-        head = parser.send(h11.Request(method="POST", target=target, headers=headers))
-    except h11.LocalProtocolError:
-        # h11's own message quotes a part of the URL.
+        return host, port, exchange.encode_request("POST", target, headers, body)
+    except InvalidRequest:
         raise ReceiverProblem("its URL is invalid; write it as json://HOST:PORT/PATH") from None
-    return host, port, head + parser.send(h11.Data(data=body))
 
 
 async def _post(url: str, notification: Notification, connected: Connected | None) -> None:
-    parser = h11.Connection(h11.CLIENT)
-    host, port, request = _build_post(parser, url, notification)
+    exchange = HttpExchange(lambda: reader.read(READ_BYTES))
+    host, port, request = _build_post(exchange, url, notification)
     writer = None
     try:
         async with asyncio.timeout(CONNECT_S):
@@ -215,8 +210,9 @@ async def _post(url: str, notification: Notification, connected: Connected | Non
             await connected()
         writer.write(request)
         async with asyncio.timeout(RESPONSE_TIMEOUT_S):
-            status = await _status(reader, parser)
-            pause_s = await _retry_after_s(reader) if status in BUSY_STATUSES else None
+            # A success needs no headers: rejecting malformed ones would repeat a notification that was delivered.
+            status = await exchange.read_status()
+            pause_s = await _retry_after_s(exchange) if status in BUSY_STATUSES else None
     except (OSError, ValueError) as error:
         reason = _reason(error, url, connected=writer is not None)
         unreached = isinstance(error, OSError)
@@ -236,6 +232,10 @@ async def _post(url: str, notification: Notification, connected: Connected | Non
 def _reason(error: OSError | ValueError, url: str, *, connected: bool) -> str:
     if isinstance(error, TimeoutError):
         return "no response in time" if connected else "no connection in time"
+    if isinstance(error, NoResponse):
+        return "closed the connection without a response"
+    if isinstance(error, BadResponse):
+        return "did not send an HTTP response"
     if isinstance(error, socket.gaierror):
         return "the server name can't be resolved"
     if isinstance(error, OSError) and (error.errno or 0) > 0:
@@ -243,40 +243,11 @@ def _reason(error: OSError | ValueError, url: str, *, connected: bool) -> str:
     return str(error) if connected else without_url(str(error), url) or type(error).__name__
 
 
-async def _status(reader: asyncio.StreamReader, parser: h11.Connection) -> int:
-    """Reads the HTTP status of a response, skipping interim (1xx) responses.
-
-    h11 gets only the normalized status line. Home-made receivers send malformed or unterminated headers, and rejecting
-    such a response would repeat a notification that was delivered.
-    """
-    while True:
-        line = await reader.readline()
-        if not line:
-            raise ValueError("closed the connection without a response")
-        status_line = _STATUS_LINE.match(line)
-        if status_line is None:
-            raise ValueError(NO_HTTP)
-        parser.receive_data(b"HTTP/1.1 %b\r\n\r\n" % status_line[1])
-        try:
-            event = parser.next_event()
-        except h11.RemoteProtocolError:
-            raise ValueError(NO_HTTP) from None
-        if isinstance(event, h11.Response):
-            return event.status_code
-        # Skip the headers of the interim response.
-        while (await reader.readline()).strip():
-            pass
-
-
-async def _retry_after_s(reader: asyncio.StreamReader) -> float | None:
+async def _retry_after_s(exchange: HttpExchange) -> float | None:
     """Reads the response headers, and returns the delay in `Retry-After`, if any."""
-    for _ in range(HEADERS_MAX):
-        name, colon, value = (await reader.readline()).decode("latin-1").partition(":")
-        if not colon:
-            break
-        if name.lower() == "retry-after":
-            return retry_after_s(value.strip(), time.time())
-    return None
+    with log_and_ignore(logger, "reading a receiver's headers", BadResponse):
+        await exchange.read_headers()
+    return retry_after_s(exchange.header("retry-after").decode("latin-1"), time.time())
 
 
 async def _run(program: tuple[str, ...], notification: Notification) -> None:

@@ -12,12 +12,11 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote, urlencode
 
-import h11
-
 from agent.host.log_query import ALL_LINES
 from agent.host.services.containers.container_state import error_cause
 from agent.host.services.containers.engine_sockets import access_denied_message, status_hint
 from agent.process.host_text import host_json
+from agent.process.http_client import HttpExchange, InvalidRequest, NotHttp, Truncated
 from discovery.errors import Refused, Unreachable
 
 CONNECT_TIMEOUT_S = 5.0
@@ -35,7 +34,7 @@ FRAME_HEADER_BYTES = 8
 FRAME_MAX_BYTES = 1 << 20
 PIECE_BYTES = 16 << 10
 """Size of the pieces in which Docker stores a long line."""
-_HEADERS = [("Host", "localhost"), ("Connection", "close")]
+_HEADERS = {"Host": "localhost", "Connection": "close"}
 _TIME = re.compile(rb"\A\d{4}-\d\d-\d\dT[\d:.]+(?:Z|[+-]\d\d:\d\d) ")
 
 
@@ -180,9 +179,9 @@ class DockerApi:
         if self._version is None:
             try:
                 async with asyncio.timeout(RESPONSE_TIMEOUT_S), self._exchange("GET", "/_ping") as response:
-                    _, headers, _ = response
-                    version = headers.get("api-version", "")
-                    self._libpod_version = headers.get("libpod-api-version")
+                    _, exchange = response
+                    version = exchange.header("api-version").decode("latin-1")
+                    self._libpod_version = exchange.header("libpod-api-version").decode("latin-1") or None
             except TimeoutError as error:
                 raise Unreachable(f"{self.name}: no answer within {RESPONSE_TIMEOUT_S:g} s") from error
             self._version = f"/v{version}" if version else ""
@@ -203,25 +202,25 @@ class DockerApi:
         target = await self._versioned_path(path)
         if query:
             target += f"?{urlencode(query)}"
-        async with self._exchange(method, target, headers, payload) as (status, _, body):
-            if status == 304:  # the container is already started or stopped
-                yield _empty_body()
-            elif status >= 300:
+        async with self._exchange(method, target, headers, payload) as (status, exchange):
+            body = exchange.read_body()
+            # 304 means that the container is already started or stopped.
+            if status >= 300 and status != 304:
                 text = b"".join([part async for part in body])[:ERROR_MAX_BYTES]
                 raise EngineRefused(self.name, status, _error_message(text))
-            else:
-                yield body
+            yield body
 
     @contextlib.asynccontextmanager
     async def _exchange(
         self, method: str, target: str, extra_headers: Mapping[str, str] = {}, payload: bytes = b""
-    ) -> AsyncIterator[tuple[int, dict[str, str], AsyncIterator[bytes]]]:
-        """Sends a request over a new connection, and yields the response's status, headers and body."""
-        parser = h11.Connection(h11.CLIENT, max_incomplete_event_size=HEAD_MAX_BYTES)
-        sent_headers = [*_HEADERS, ("Content-Length", str(len(payload))), *extra_headers.items()]
+    ) -> AsyncIterator[tuple[int, HttpExchange]]:
+        """Sends a request over a new connection, and yields the status and the exchange, whose body is unread."""
+        exchange = HttpExchange(lambda: reader.read(READ_BYTES), HEAD_MAX_BYTES)
+        headers = {**_HEADERS, "Content-Length": str(len(payload)), **extra_headers}
+        encoded_headers = [(name, value.encode()) for name, value in headers.items()]
         try:
-            request = parser.send(h11.Request(method=method, target=target.encode(), headers=sent_headers))
-        except h11.LocalProtocolError as error:
+            request = exchange.encode_request(method, target, encoded_headers, payload)
+        except InvalidRequest as error:
             raise Refused("failed", f"{self.name}: {target!r} is not a valid request path") from error
         try:
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
@@ -233,52 +232,18 @@ class DockerApi:
                 f"{self.name}: no answer at {self.socket}; {status_hint(self.socket)}"
             ) from error
         try:
-            writer.write(request + payload)
-            status, headers = await _read_head(reader, parser)
-            yield status, headers, _read_body(reader, parser)
-        except (h11.RemoteProtocolError, OSError) as error:
+            writer.write(request)
+            status = await exchange.read_status()
+            await exchange.read_headers(needs_empty_line=True)
+            yield status, exchange
+        except NotHttp as error:
+            raise Unreachable("containers: the program at this socket does not speak HTTP") from error
+        except (Truncated, OSError) as error:
             raise Unreachable(
                 f"{self.name}: the connection closed during the response", maybe_arrived=True
             ) from error
         finally:
             writer.close()
-
-
-async def _next_event(reader: asyncio.StreamReader, parser: h11.Connection) -> object:
-    """Returns the next part of a response. Raises h11.RemoteProtocolError if the response is truncated or malformed."""
-    while True:
-        event = parser.next_event()
-        if event is not h11.NEED_DATA:
-            return event
-        parser.receive_data(await reader.read(READ_BYTES))
-
-
-async def _read_head(reader: asyncio.StreamReader, parser: h11.Connection) -> tuple[int, dict[str, str]]:
-    """Returns the status and the headers of a response, skipping interim (1xx) responses."""
-    while True:
-        try:
-            event = await _next_event(reader, parser)
-        except h11.RemoteProtocolError as error:
-            _, is_closed = parser.trailing_data
-            if is_closed:  # truncated, so the engine may have carried out the request
-                raise
-            raise Unreachable("containers: the program at this socket does not speak HTTP") from error
-        if isinstance(event, h11.Response):
-            headers = {name.decode(): value.decode("latin-1") for name, value in event.headers}
-            return event.status_code, headers
-
-
-async def _read_body(reader: asyncio.StreamReader, parser: h11.Connection) -> AsyncIterator[bytes]:
-    while True:
-        event = await _next_event(reader, parser)
-        if not isinstance(event, h11.Data):
-            return
-        yield bytes(event.data)
-
-
-async def _empty_body() -> AsyncIterator[bytes]:
-    return
-    yield b""  # makes this function a generator
 
 
 async def _read_log_lines(body: AsyncIterator[bytes], tty: bool) -> AsyncIterator[bytes]:

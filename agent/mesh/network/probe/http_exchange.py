@@ -1,4 +1,4 @@
-"""The HTTP/1.1 client of probes. Response bodies are searched as they arrive, and never stored."""
+"""Sends a probe's HTTP request, and examines the response. Bodies are searched as they arrive, and never stored."""
 
 from __future__ import annotations
 
@@ -6,36 +6,39 @@ import contextlib
 import logging
 import re
 import zlib
-from functools import cached_property
+from collections.abc import AsyncIterator
 from http import HTTPStatus
-
-import h11
 
 from agent.core.ops.endpoint import Endpoint
 from agent.mesh.network.probe.connection import Connection
 from agent.mesh.network.probe.failure import ProbeFailed
 from agent.mesh.network.probe.redirect_session import Request
+from agent.process.http_client import (
+    HEAD_MAX_BYTES,
+    BadResponse,
+    HeadTooLong,
+    HttpExchange,
+    InvalidRequest,
+    NoResponse,
+)
 
 logger = logging.getLogger(__name__)
 
 BODY_MAX = 2**20
-HEAD_MAX = 100 * 1024
-"""Maximum bytes before the body, including 1xx responses. curl has the same limit for a single header."""
+RECEIVED_MAX = BODY_MAX + HEAD_MAX_BYTES
+"""Limit on the bytes from the connection. Chunks and compression can make them far more than the body."""
 META_MAX = 4096
 """Number of bytes at the start of a body that are searched for a character set declaration."""
 CHARACTER_MAX_BYTES = 4
-NO_HTTP = "the response is not HTTP"
-_HEAD_END = re.compile(rb"\n\r?\n")
-_NEEDED_HEADER = re.compile(
-    rb"(?im)^(?:location:|content-length:|transfer-encoding:(?=[ \t]*chunked\s*$))[^\n]*\n"
-)
-"""Matches the only headers passed to h11, which rejects malformed headers that curl and browsers accept."""
-_SET_COOKIE = re.compile(rb"(?im)^set-cookie:([^\n]*)")
-_ZIPPED = re.compile(rb"(?im)^content-encoding:[ \t]*(?:(?:x-)?gzip|deflate)\s*$")
-_UNSUPPORTED_COMPRESSION = re.compile(rb"(?im)^content-encoding:[ \t]*(br|zstd)\s*$")
+_ZLIB_ENCODINGS = (b"gzip", b"x-gzip", b"deflate")
+_UNSUPPORTED_ENCODINGS = (b"br", b"zstd")
 _CHARSETS = rb"""["']?(iso-8859-\d\d?|latin-?1|windows-125\d|koi8-[ru]|shift_jis|euc-jp|euc-kr|gbk|gb2312|gb18030|big5)\b"""
-_CHARSET = re.compile(rb"(?im)^content-type:[^\n]*?charset=" + _CHARSETS)
+_CHARSET = re.compile(rb"(?i)charset=" + _CHARSETS)
 _META_CHARSET = re.compile(rb"(?i)<(?:meta|\?xml)\s[^<>]{0,200}?(?:charset|encoding)=" + _CHARSETS)
+
+
+class _ReceivedEnough(Exception):
+    """Raised instead of reading past RECEIVED_MAX."""
 
 
 class Exchange:
@@ -43,12 +46,10 @@ class Exchange:
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
-        self._parser = h11.Connection(h11.CLIENT)
-        self._unread = b""
-        self._head = b""
+        self._http = HttpExchange(self._receive)
         self._received_bytes = 0
 
-    async def send_request(self, endpoint: Endpoint, request: Request) -> tuple[int, bytes | None]:
+    async def send_request(self, endpoint: Endpoint, request: Request) -> tuple[int, bytes]:
         """Sends the request, and returns the response's (status, `Location` header). Skips 1xx responses."""
         encoded = self._encode_request(endpoint, request)
         try:
@@ -56,37 +57,41 @@ class Exchange:
         except OSError as error:
             # A server may respond and close before it has read the request.
             logger.debug("sending the request failed: %s; reading the response anyway", type(error).__name__)
-        while True:
-            head = self._head = await self._read_head()
-            status_line = head[: head.index(b"\n") + 1]
-            self._parser.receive_data(b"".join([status_line, *_NEEDED_HEADER.findall(head), b"\r\n"]))
-            try:
-                event = self._parser.next_event()
-            except h11.RemoteProtocolError as error:
-                raise ProbeFailed("http", NO_HTTP) from error
-            if isinstance(event, h11.Response):
-                return event.status_code, dict(event.headers).get(b"location")
+        try:
+            status = await self._http.read_status()
+            await self._http.read_headers()
+        except NoResponse as error:
+            raise ProbeFailed("http", "closed the connection without a response") from error
+        except HeadTooLong as error:
+            raise ProbeFailed(
+                "http", f"the response headers are longer than {HEAD_MAX_BYTES // 1024} KiB"
+            ) from error
+        except BadResponse as error:
+            raise ProbeFailed("http", "the response is not HTTP") from error
+        return status, self._http.header("location")
 
     def cookies(self) -> list[bytes]:
         """Returns the values of the response's `Set-Cookie` headers."""
-        return _SET_COOKIE.findall(self._head)
+        return self._http.headers("set-cookie")
 
     async def find_body_problem(self, contains: str, absent: str) -> str:
         """Returns an error message if the body's first MiB lacks `contains` or has `absent`; otherwise an empty string."""
         if not contains and not absent:
             return ""
-        compression = _UNSUPPORTED_COMPRESSION.search(self._head)
-        if compression:
-            return f"compressed with {compression[1].decode().lower()}, which a check can't read"
-        return await self._search_body(contains, absent)
+        encoding = self._http.header("content-encoding").lower()
+        if encoding in _UNSUPPORTED_ENCODINGS:
+            return f"compressed with {encoding.decode()}, which a check can't read"
+        # Some servers compress even without `Accept-Encoding`.
+        body = self._read_body(is_compressed=encoding in _ZLIB_ENCODINGS)
+        return await self._search_body(body, contains, absent)
 
-    async def _search_body(self, contains: str, absent: str) -> str:
-        charset = _CHARSET.search(self._head)
+    async def _search_body(self, body: AsyncIterator[bytes], contains: str, absent: str) -> str:
+        charset = _CHARSET.search(self._http.header("content-type"))
         overlap_bytes = CHARACTER_MAX_BYTES * max(len(contains), len(absent))
         size = 0
         window = b""
         is_missing = bool(contains)
-        while data := await self._read_body(BODY_MAX - size):
+        async for data in body:
             if size < META_MAX:
                 # Keep the whole start, which is searched again once the page declares its character set.
                 window += data
@@ -103,39 +108,27 @@ class Exchange:
         return self._missing_text_message(contains, size) if is_missing else ""
 
     def _missing_text_message(self, contains: str, body_bytes: int) -> str:
-        if body_bytes >= BODY_MAX or self._received_bytes >= BODY_MAX + HEAD_MAX:
+        if body_bytes >= BODY_MAX or self._received_bytes >= RECEIVED_MAX:
             return "without the expected text in its first MiB; no more is read"
         if contains.isascii():
             return "without the expected text"
         return "without the expected text; the page may use a different encoding, so try ASCII text"
 
-    async def _read_body(self, limit: int) -> bytes:
-        """Returns up to `limit` more bytes of the response body, or empty bytes at its end.
-
-        Decompresses the body, because some servers compress even without `Accept-Encoding`.
-        """
-        while limit > 0:
-            try:
-                event = self._parser.next_event()
-                if isinstance(event, h11.Data):
-                    data = (
-                        self._decompressor.decompress(event.data, limit) if self._decompressor else event.data
-                    )
-                    if data:
-                        return bytes(data[:limit])
-                    continue
-            except (h11.RemoteProtocolError, zlib.error) as error:
-                raise ProbeFailed("http", "the response is truncated or malformed") from error
-            if event is not h11.NEED_DATA or self._received_bytes >= BODY_MAX + HEAD_MAX:
-                break
-            unread = self._unread
-            self._unread = b""
-            self._parser.receive_data(unread or await self._receive())
-        return b""
-
-    @cached_property
-    def _decompressor(self) -> zlib._Decompress | None:
-        return zlib.decompressobj(32 + zlib.MAX_WBITS) if _ZIPPED.search(self._head) else None
+    async def _read_body(self, *, is_compressed: bool) -> AsyncIterator[bytes]:
+        """Yields the first BODY_MAX bytes of the decompressed body, in parts."""
+        decompressor = zlib.decompressobj(32 + zlib.MAX_WBITS) if is_compressed else None
+        bytes_left = BODY_MAX
+        try:
+            async for part in self._http.read_body():
+                data = decompressor.decompress(part, bytes_left) if decompressor else part[:bytes_left]
+                yield data
+                bytes_left -= len(data)
+                if not bytes_left:
+                    return
+        except _ReceivedEnough:
+            return
+        except (BadResponse, zlib.error) as error:
+            raise ProbeFailed("http", "the response is truncated or malformed") from error
 
     def _encode_request(self, endpoint: Endpoint, request: Request) -> bytes:
         defaults = {
@@ -148,35 +141,17 @@ class Exchange:
             defaults["Content-Length"] = str(len(request.body))
         headers = [(name, value.encode()) for name, value in defaults.items()] + request.headers
         # A later header replaces an earlier one with the same name.
-        lines = {name.lower(): (name.encode(), value.strip()) for name, value in headers}
+        lines = {name.lower(): (name, value.strip()) for name, value in headers}
         try:
-            head = h11.Request(method=request.method, target=endpoint.path, headers=list(lines.values()))
-            return self._parser.send(head) + self._parser.send(h11.Data(data=request.body))
-        except h11.LocalProtocolError:
+            return self._http.encode_request(
+                request.method, endpoint.path, list(lines.values()), request.body
+            )
+        except InvalidRequest:
             raise ProbeFailed("unable", "a header can't be sent; it has to be one line") from None
 
-    async def _read_head(self) -> bytes:
-        """Returns the status line and headers of the next response."""
-        searched = 0
-        while not (end := _HEAD_END.search(self._unread, searched)):
-            if not b"HTTP/".startswith(self._unread[:5]):
-                raise ProbeFailed("http", NO_HTTP)
-            if self._received_bytes > HEAD_MAX:
-                raise ProbeFailed("http", f"the response headers are longer than {HEAD_MAX // 1024} KiB")
-            searched = max(0, len(self._unread) - 2)
-            chunk = await self._receive()
-            if not chunk and not self._unread.endswith(b"\n"):
-                raise ProbeFailed(
-                    "http", NO_HTTP if self._unread else "closed the connection without a response"
-                )
-            self._unread += chunk or b"\r\n"  # small scripts leave out the empty line, and curl accepts that
-        head = self._unread[: end.end()]
-        self._unread = self._unread[end.end() :]
-        if not head.startswith(b"HTTP/"):
-            raise ProbeFailed("http", NO_HTTP)
-        return head
-
     async def _receive(self) -> bytes:
+        if self._received_bytes >= RECEIVED_MAX:
+            raise _ReceivedEnough
         try:
             data = await self._connection.receive()
         except OSError as error:
