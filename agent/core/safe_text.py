@@ -1,35 +1,13 @@
-"""Sanitises text from other machines, and fits it into terminal cells.
-
-Names and reasons are untrusted. Before other code uses them, `clean` removes all characters that could move the cursor,
-change colours or reverse the text direction. Widths are measured in terminal cells, not characters.
-"""
+"""Fits text into terminal cells. Widths are measured in cells, not characters. Pure."""
 
 from __future__ import annotations
 
 import unicodedata
 from functools import lru_cache
 
-from agent.process.host_text import host_text
+from discovery.text import clean as clean
 
-_DROPPED = frozenset({"Cc", "Cf", "Cs", "Co", "Cn", "Zl", "Zp"})
 ELLIPSIS = "…"
-
-
-def clean(value: object) -> str:
-    """Returns `value` as one line without control, format or unassigned characters. Tabs and newlines become
-    spaces, and a byte that is not UTF-8 becomes `\\xe9`."""
-    if value is None:
-        return ""
-    text = value if isinstance(value, str) else str(value)
-    if text.isascii() and text.isprintable():
-        return text
-    chars = []
-    for char in host_text(text):
-        if char in "\n\r\t":
-            chars.append(" ")
-        elif unicodedata.category(char) not in _DROPPED:
-            chars.append(char)
-    return "".join(chars)
 
 
 def char_width(char: str) -> int:

@@ -1,24 +1,14 @@
-"""Decodes hand-edited text files, which may have a byte-order mark, UTF-16 from Windows, or any line ending.
-
-Read all such files through this module, so that none is rejected because of characters that editors don't show.
-"""
+"""Decodes and parses the text files that users edit."""
 
 from __future__ import annotations
 
-import codecs
 import re
 import tomllib
+from pathlib import Path
 from typing import Any, Literal
 
 from discovery.errors import LocalError
 
-_BYTE_ORDER_MARKS = (
-    (codecs.BOM_UTF8, "utf-8"),
-    (codecs.BOM_UTF32_LE, "utf-32-le"),  # starts with the mark of UTF-16, so it must come first
-    (codecs.BOM_UTF32_BE, "utf-32-be"),
-    (codecs.BOM_UTF16_LE, "utf-16-le"),
-    (codecs.BOM_UTF16_BE, "utf-16-be"),
-)
 _POSITION = re.compile(r" \(at (?:line (\d+), column \d+|end of document)\)")
 _QUOTES = re.compile("[“”„‟«»‘’‚]")
 _INVISIBLE = re.compile(r"[^\S \t\n]|[\u200b-\u200f\u2060\ufeff]")
@@ -31,27 +21,29 @@ _COLOURS = re.compile(
 
 
 def decode_text(data: bytes, errors: Literal["strict", "replace", "surrogateescape"] = "strict") -> str:
-    """Decodes a text file, removes its byte-order mark, and converts line endings to `\\n`.
+    """Decodes a UTF-8 file, removes its byte order mark, and converts line endings to `\\n`.
 
-    `errors` is as in `bytes.decode`; use `surrogateescape` for a file that will be written back. Raises ValueError with
-    the line number for a legacy code page, which can't be identified from the bytes.
+    Raises ValueError for another encoding. With `errors`, as in `bytes.decode`, single invalid bytes are accepted, so
+    that a comment can't disable a list of keys or URLs.
     """
-    mark, encoding = next(
-        ((mark, name) for mark, name in _BYTE_ORDER_MARKS if data.startswith(mark)), (b"", "utf-8")
-    )
-    # In UTF-16 without a mark, an ASCII first character has a zero byte.
-    if not mark and len(data) > 1 and 0 in data[:2]:
-        encoding = "utf-16-le" if data[0] else "utf-16-be"
-    if encoding != "utf-8" and errors == "surrogateescape":
-        errors = "replace"  # the other encodings don't support surrogateescape
-    data = data[len(mark) :]
+    advice = "save the file as UTF-8, or convert it with `iconv -f ENCODING -t UTF-8`"
+    if b"\0" in data:
+        raise ValueError(f"not UTF-8 text (it has zero bytes, as UTF-16 does); {advice}")
     try:
-        text = data.decode(encoding, errors)
+        text = data.decode("utf-8-sig", errors)
     except UnicodeDecodeError as error:
-        line = data.count(b"\n", 0, error.start) + 1
-        problem = f"a byte that is not {encoding.upper()} ({data[error.start]:#04x})"
-        raise ValueError(f"line {line}: {problem}; save the file as UTF-8") from error
+        line = error.object.count(b"\n", 0, error.start) + 1
+        byte = error.object[error.start]
+        raise ValueError(f"line {line}: a byte that is not UTF-8 ({byte:#04x}); {advice}") from error
     return text.replace("\r\n", "\n").replace("\r", "\n")
+
+
+def read_editable_file(path: Path) -> str:
+    """Reads a file that will be written back with `surrogateescape`. Raises LocalError if it isn't UTF-8 text."""
+    try:
+        return decode_text(path.read_bytes(), "surrogateescape")
+    except ValueError as error:
+        raise LocalError(f"{path}: {error}") from error
 
 
 def strip_colours(text: str) -> str:
