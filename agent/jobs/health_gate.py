@@ -220,15 +220,14 @@ class HealthGate:
     async def unmet_on_done_hosts(self, job_id: str, hosts: Collection[str]) -> list[UnmetCondition]:
         """Returns what is less healthy than before the job on `hosts`, which have already finished the job.
 
-        Each host is queried, and a missing response counts as a problem. A host with version 0.3.0 doesn't support the
-        query, so it only has to be online.
+        Each host is queried, and a missing response counts as a problem.
         """
         members = [member for member in self._fanout.live_members() if id_text(member.id) in hosts]
         responses = await self._fanout.call_all(
             members, JOB_LACKS, JobRequest(job=job_id), REMOTE_GATE_TIMEOUT_S, needs="lacks"
         )
         found = []
-        responded = set(responses.missing.old)
+        responded = set()
         for member, response in responses.received:
             try:
                 unmet = msgspec.convert(response["lacks"], list[UnmetCondition])

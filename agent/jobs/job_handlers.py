@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-
-from agent.chain.admin.admin_state import Job
 from agent.core.lists.jobs import JOBS
 from agent.core.ops.exec_args import DURATION_MAX_MS
 from agent.core.ops.job_args import JobArgs, JobRef
@@ -15,9 +12,8 @@ from agent.process.event_log import wall_ms
 from agent.programs.handlers.op_handlers import Handler
 from discovery.errors import Refused
 from discovery.identity import id_text
-from discovery.levels import SETTLING, supports, too_old
-from discovery.member import Member
 from discovery.swim import Swim
+from discovery.time_units import DAY_MS
 from discovery.wording import some_names
 
 
@@ -39,35 +35,17 @@ class JobHandlers:
             raise Refused("malformed", "a job can't have the same host twice")
         if args.patch is not None and args.argv:
             raise Refused("malformed", "a job can't both patch and run a command")
-        if args.images is not None:
-            self._check_image_job(args)
+        if args.images is not None and (args.argv or any(len(batch) > 1 for batch in args.batches)):
+            raise Refused("malformed", "an image job takes one host at a time, and runs no command")
         if args.until_ms > wall_ms() + DURATION_MAX_MS:
             raise Refused(
-                "too_long_lived", f"a job may last for {DURATION_MAX_MS // 86_400_000} days at most"
+                "too_long_lived", f"a job may last for {DURATION_MAX_MS // DAY_MS} days at most"
             )
-        known = self._members()
+        known = {id_text(node) for node in (*self._swim.members, self._swim.local.id)}
         unknown = [host for host in hosts if host not in known]
         if unknown:
             raise Refused("unknown", f"{some_names(unknown)}: not a node of this mesh")
-        self._refuse_old(hosts, args.level, "do this" if args.settle_ms is None else "take --settle")
         self._check_idle(op.op_id)
-
-    def _check_image_job(self, args: JobArgs) -> None:
-        if args.argv or any(len(batch) > 1 for batch in args.batches):
-            raise Refused("malformed", "an image job takes one host at a time, and runs no command")
-        # An older host wouldn't see the job, and could start a patch window beside it.
-        live = [host for host, member in self._members().items() if member.present and member.record.is_host]
-        self._refuse_old(live, args.level, "update images")
-
-    def _members(self) -> dict[str, Member]:
-        return {id_text(member.id): member for member in (*self._swim.members.values(), self._swim.local)}
-
-    def _refuse_old(self, hosts: Iterable[str], level: int, to: str) -> None:
-        known = self._members()
-        records = (known[host].record for host in hosts if host in known)
-        old = [record.name for record in records if not supports(record, level)]
-        if old:
-            raise Refused("old_build", too_old(*old, to=to))
 
     def _check_idle(self, job_id: str) -> None:
         """Raises Refused if another rolling job is running, or is paused only until enough nodes are reachable.
@@ -98,11 +76,11 @@ class JobHandlers:
         if state == "cancelled" or (state == "done" and not args.retry):
             raise Refused("job_over", f"job {args.job} is {state}; start a new one")
         if args.retry:
-            self._check_retry(op.verb, args, job, progress)
+            self._check_retry(op.verb, args, progress)
         if op.verb == "job_resume":
             self._check_idle(args.job)
 
-    def _check_retry(self, verb: str, args: JobRef, job: Job, progress: Progress) -> None:
+    def _check_retry(self, verb: str, args: JobRef, progress: Progress) -> None:
         if verb != "job_resume":
             raise Refused("malformed", f"{verb} can't retry hosts")
         not_failed = [self._jobs.name_of(host) for host in args.retry if host not in progress.failed]
@@ -110,5 +88,3 @@ class JobHandlers:
             raise Refused(
                 "not_failed", f"{some_names(not_failed)}: not failed; see `qd jobs show {args.job}`"
             )
-        remaining = [host for host in job.args.hosts if host in args.retry or not progress.has_ended(host)]
-        self._refuse_old(remaining, SETTLING, "continue a job after --retry")

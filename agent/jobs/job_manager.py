@@ -49,7 +49,6 @@ from agent.process.tasks import Tasks
 from agent.programs.engine import Engine
 from agent.programs.node_chains import NodeChains
 from agent.spec.spec_file import FleetSpec
-from discovery import levels
 from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError, Refused, RemoteError, Unreachable
 from discovery.identity import id_text, node_id
@@ -347,8 +346,8 @@ class JobManager:
         if not self._engine.loop.life.joined or not quorum_of(job, progress, present).is_reached:
             return False
         members = self._swim.members.values()
-        able = {id_text(member.id) for member in members if _may_coordinate(member, job)}
-        if _may_coordinate(self._swim.local, job):
+        able = {id_text(member.id) for member in members if _may_coordinate(member)}
+        if _may_coordinate(self._swim.local):
             able.add(self._id)
         nodes = {*job.args.hosts, *job.args.others}
         return pick_coordinator(able & nodes, progress) == self._id
@@ -593,10 +592,5 @@ class JobManager:
         return {host for host, since in self._abandoned_since.items() if now - since >= ABANDONED_GRACE_S}
 
 
-def _may_coordinate(member: Member, job: Job) -> bool:
-    """Returns True if a node is online, isn't starting or updating, and is new enough to understand the job."""
-    return (
-        member.present
-        and member.state not in (State.JOINING, State.UPDATING)
-        and levels.supports(member.record, job.level)
-    )
+def _may_coordinate(member: Member) -> bool:
+    return member.present and member.state not in (State.JOINING, State.UPDATING)

@@ -44,6 +44,7 @@ from discovery.errors import Refused
 from discovery.identity import id_text
 from discovery.lifecycle import Evidence, State
 from discovery.swim import Swim
+from discovery.versions import require_one_version, runs_this_version
 
 logger = logging.getLogger(__name__)
 
@@ -55,6 +56,8 @@ STAND_BY_S = 15.0
 """Failover delay: a host waits this long for each host with a lower id to start a patch window's job."""
 MISSED_S = 10.0
 """Time for the job of a window to arrive from other hosts, before the window counts as missed."""
+SKIP_AHEAD_S = 2 * LONGEST_SLEEP_S
+"""Time before a window opens at which it is recorded as missed, if the hosts run different versions."""
 GATHER_S = 30.0
 """Time after agent start in which patch windows wait for other hosts that may be booting too."""
 
@@ -111,8 +114,15 @@ class PatchWindows:
         self._skip_read_only_entries(now_ms)
         has_missed = await self._record_missed(spec)
         due = self._due_windows(entries, now_ms)
+        nodes = self._nodes()
+        try:
+            require_one_version(node.record for node in nodes if node.is_present and node.record.is_host)
+        except Refused as refusal:
+            blocked = [*due, *self._imminent_windows(entries, nodes, now_ms)]
+            await self._skip_windows(spec, blocked, nodes, refusal.sentence)
+            return WAITING_S if blocked or has_missed else LONGEST_SLEEP_S
         if due:
-            await self._begin_first_possible(spec, due)
+            await self._begin_first_possible(spec, due, nodes)
             return WAITING_S
         self._due_since = {}
         return _sleep_s(entries, now_ms, WAITING_S if has_missed else LONGEST_SLEEP_S)
@@ -136,12 +146,40 @@ class PatchWindows:
                 due.append((start_ms, entry))
         return sorted(due, key=lambda window: window[0])
 
-    async def _begin_first_possible(self, spec: Spec, due: Sequence[tuple[int, PatchSpec]]) -> None:
+    def _imminent_windows(
+        self, entries: Sequence[PatchSpec], nodes: Sequence[KnownHost], now_ms: int
+    ) -> list[tuple[int, PatchSpec]]:
+        """Returns the start time and entry of each patch window that opens within SKIP_AHEAD_S and has no job yet."""
+        jobs = self._chains.admin.state().jobs
+        imminent = []
+        for entry in entries:
+            start_ms = next_time(entry.schedule, entry.timezone, now_ms)
+            if start_ms is None or start_ms - now_ms > SKIP_AHEAD_S * 1000:
+                continue
+            if window_id(entry.name, start_ms) not in jobs and not selects_only_read_only(entry, nodes):
+                imminent.append((start_ms, entry))
+        return imminent
+
+    async def _skip_windows(
+        self, spec: Spec, windows: Sequence[tuple[int, PatchSpec]], nodes: Sequence[KnownHost], why: str
+    ) -> None:
+        """Records the windows as missed during an upgrade, which sends a patch report for each.
+
+        The windows can't wait for the upgrade to end, because a host of the previous release starts every open window
+        that has no job yet.
+        """
+        if self._why_view_is_incomplete(nodes):
+            return
+        stand_by_s = self._rank([node for node in nodes if runs_this_version(node.record)]) * STAND_BY_S
+        for start_ms, entry in windows:
+            if wall_ms() >= start_ms + (stand_by_s - SKIP_AHEAD_S) * 1000:
+                await self._commit(spec, *plan_missed(entry, start_ms, nodes, why, id_text(self._context.id)))
+
+    async def _begin_first_possible(self, spec: Spec, due: Sequence[tuple[int, PatchSpec]], nodes: Sequence[KnownHost]) -> None:
         """Starts the job of the first patch window in `due` that can start now.
 
         Records for each skipped window why it can't start.
         """
-        nodes = self._nodes()
         jobs = self._jobs()
         for start_ms, entry in due:
             reason = self._why_it_waits(spec, nodes, jobs)

@@ -21,7 +21,6 @@ from agent.jobs.job_state import Progress, stopped_by
 from agent.spec.patch_entries import selects, settle_ms, window_ms
 from agent.spec.schedule import last_time
 from agent.spec.spec_file import PatchSpec
-from discovery import levels
 from discovery.identity import id_text
 from discovery.lifecycle import State
 from discovery.member import Record
@@ -96,8 +95,8 @@ def blocks_windows(job: Job, progress: Progress, nodes: Iterable[KnownHost]) -> 
     return job.args.patch is not None and not out.isdisjoint(stopped_by(job, progress))
 
 
-def why_left_out(host: KnownHost, level: int = levels.PATCHING) -> str | None:
-    """Returns why a patch window must skip a host, or None. `level` is the feature level that the window needs."""
+def why_left_out(host: KnownHost) -> str | None:
+    """Returns why a patch window must skip a host, or None."""
     record = host.record
     if record.is_read_only:
         return "read-only"
@@ -109,7 +108,7 @@ def why_left_out(host: KnownHost, level: int = levels.PATCHING) -> str | None:
         return "drained"
     if record.max_role != "admin":
         return f"max_role {record.max_role}"
-    return None if levels.supports(record, level) else "older version"
+    return None
 
 
 def selects_only_read_only(entry: PatchSpec, nodes: Iterable[KnownHost]) -> bool:
@@ -124,7 +123,7 @@ def plan_window(
     """Plans the job of a patch window; None if no host can be patched. The host ids in `first` are patched first."""
     wanted = [node for node in nodes if selects(entry, node.record)]
     wanted.sort(key=lambda node: (id_text(node.record.id) not in first, node.record.name, node.record.id))
-    taken, reasons = _choose_hosts(wanted, levels.IMAGE_UPDATES if entry.images else levels.PATCHING)
+    taken, reasons = _choose_hosts(wanted)
     if not taken:
         return None
     size = _batch_size(entry, len(taken))
@@ -137,12 +136,12 @@ def plan_window(
     return window, _job_args(entry, start_ms, batches, others)
 
 
-def _choose_hosts(nodes: Sequence[KnownHost], level: int) -> tuple[dict[str, Record], dict[int, str]]:
+def _choose_hosts(nodes: Sequence[KnownHost]) -> tuple[dict[str, Record], dict[int, str]]:
     """Chooses one patchable node per machine. Returns the chosen nodes, and the reasons for skipped nodes, both by id."""
     reasons: dict[int, str] = {}
     out_of_service: dict[bytes, str] = {}
     for node in nodes:
-        reason = why_left_out(node, level)
+        reason = why_left_out(node)
         if reason is None:
             continue
         reasons[node.record.id] = reason

@@ -34,10 +34,10 @@ from agent.core.lists.suggestions import SUGGESTIONS
 from agent.exec.self_test import SelfTest
 from agent.mesh.access.guard import Guard
 from agent.node.handlers import NodeHandlers, lazy
-from agent.programs import build_support
 from agent.rpc.greet_methods import GreetMethods
 from agent.rpc.mask_secrets import mask_secrets
 from agent.rpc.member_methods import MemberMethods
+from agent.rpc.spec_methods import reads_spec
 from discovery.errors import Refused
 from discovery.links import Handler, Link
 
@@ -72,7 +72,7 @@ def _peer_methods(handlers: NodeHandlers) -> dict[str, Handler]:
     pool = handlers.gossip.pool
     members = MemberMethods(pool, network.federation, network.connections, network.router)
     return {
-        **READS_SPEC.serve(build_support.reads_spec),
+        **READS_SPEC.serve(reads_spec),
         **members.methods(),
         **network.ssh_join.methods(),
         **network.paths.methods(),

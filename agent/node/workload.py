@@ -43,7 +43,6 @@ from agent.patches.patch_watch import PatchWatch
 from agent.process.machine import machine
 from agent.process.tasks import report_errors
 from agent.programs.assignments import Assignments
-from agent.programs.build_support import BuildSupport
 from agent.programs.copies.data_service import DataService
 from agent.programs.copies.last_copies import LastCopies
 from agent.programs.copies.local_snapshots import LocalSnapshots
@@ -111,8 +110,7 @@ def make_workload(
     router = network.router
     engine = Engine(context, gossip.pool, shutdown, connections, name_of)
     fanout = Fanout(swim, network.federation, router)
-    build_support = BuildSupport(swim, fanout, network.federation.inventory)
-    chains = NodeChains(context, swim, shutdown, engine, connections, build_support, name_of)
+    chains = NodeChains(context, swim, shutdown, engine, connections, fanout, name_of)
     stack.add(chains)
 
     own_snapshots = LocalSnapshots(engine.daemons, context.id)
@@ -173,9 +171,7 @@ def make_workload(
     services = ServiceHandlers(DaemonHandlers(context, engine, assignments, name_of), engine, host_services)
     handlers = node_handlers.handlers() | services.handlers() | JobHandlers(jobs, swim).handlers()
     secrets = SecretSync(context, fanout)
-    handlers |= SecretHandlers(
-        context, chains, build_support, secrets, partial(check_new_contact, context)
-    ).handlers()
+    handlers |= SecretHandlers(context, chains, secrets, partial(check_new_contact, context)).handlers()
 
     def check_op(op: Op) -> None:
         require_allowed(context.name, context.settings.restriction, VERB_EFFECTS.get(op.verb))

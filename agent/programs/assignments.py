@@ -28,7 +28,6 @@ from agent.spec.placement import Candidate, HandoverDelay, Plan, Planner, is_bou
 from agent.spec.resources import UNKNOWN, Capacity, ResourceReservations
 from agent.spec.selector import read_selector
 from agent.spec.spec_file import DaemonSpec, FleetSpec, Resources
-from discovery.levels import STAYING_DAEMONS, supports
 from discovery.member import Member, Record
 from discovery.swim import Swim
 
@@ -596,7 +595,6 @@ def _candidate_of(
         keeps=keeps.get(record.id, frozenset()),
         capacity=_capacity_of(record),
         runs=runs.get(record.id, frozenset()),
-        by_rank=not supports(record, STAYING_DAEMONS),
     )
 
 

@@ -4,80 +4,101 @@ from __future__ import annotations
 
 import hashlib
 import logging
+from collections.abc import Mapping
 
 from agent.chain.admin.admin_chain import AdminChain
 from agent.chain.admin.admin_state import Spec, parse_grant
+from agent.core.api.lists import Query
+from agent.core.lists.unconfirmed import UNCONFIRMED
 from agent.core.ops.job_args import JobArgs
 from agent.core.ops.message import Op
 from agent.core.ops.op_args import ApplySpec, Forget, Grant, Revoke
 from agent.core.ops.operator_lines import Line
 from agent.core.ops.order_args import OrderArgs
-from agent.core.restrictions import Effect
-from agent.core.rights import max_role_for
+from agent.core.restrictions import Effect, require_allowed
+from agent.core.rights import max_role_for, require_max_role
 from agent.mesh.access.key_policy import has_admin
+from agent.mesh.federation.fanout import Fanout, rows_of
 from agent.process.event_log import wall_ms
-from agent.programs.build_support import BuildSupport
 from agent.programs.spec_trial import SpecTrial
 from agent.spec.alert_rules import check_mesh
 from agent.spec.parser import read_spec
 from agent.spec.spec_file import FleetSpec
 from discovery.error_log import log_and_ignore
 from discovery.errors import LocalError, Refused
-from discovery.sshsig import SignerKey
+from discovery.identity import id_text
 from discovery.swim import Swim
+from discovery.versions import require_one_version
+from discovery.wording import some_names
 
 logger = logging.getLogger(__name__)
+
+CONFIRM_TIMEOUT_S = 2.0
 
 
 class CommitChecks:
     """Validates an op against the active spec, the mesh's members and their versions."""
 
-    def __init__(self, swim: Swim, build_support: BuildSupport, admin: AdminChain, trial: SpecTrial) -> None:
+    def __init__(self, swim: Swim, fanout: Fanout, admin: AdminChain, trial: SpecTrial) -> None:
         self._swim = swim
-        self._build_support = build_support
+        self._fanout = fanout
         self._admin = admin
         self._trial = trial
 
-    async def check(self, op: Op, signer: SignerKey, content: bytes | None, spec: Spec | None) -> None:
+    async def check(self, op: Op, content: bytes | None, spec: Spec | None) -> None:
         """Raises Refused if the op must not be committed.
 
         `content` is the new spec of an `apply` op, and `spec` is the currently active one.
         """
-        if op.verb == "apply":
-            content = self._check_spec(op, content, spec)
-            if isinstance(op.args, ApplySpec):
-                await self._check_trial(op.args)
-            await self._build_support.require_spec_readable(content)
+        if op.verb in ("job", "job_resume") or (op.verb == "apply" and not self._is_confirmation(op)):
+            members = self._fanout.live_members()
+            require_one_version(member.record for member in members if member.record.is_host)
+        if isinstance(op.args, ApplySpec):
+            self._check_spec(op.args, content, spec)
+            await self._check_trial(op)
         if isinstance(op.args, Grant):
             self._check_grant(op.args)
         if isinstance(op.args, Revoke):
             self._require_admin(op.args.fingerprint, None)
         if isinstance(op.args, OrderArgs):
-            self._build_support.require_orders_support(int(op.args.node, 16))
-            self._build_support.require_node_allows(
-                int(op.args.node, 16), max_role_for(op.args.op), op.args.op
+            self._require_node_allows(                int(op.args.node, 16), max_role_for(op.args.op), op.args.op
             )
         if isinstance(op.args, JobArgs):
             for host in op.args.hosts:
-                self._build_support.require_node_allows(int(host, 16), op.role, "a job", Effect.RUN_PROGRAMS)
+                self._require_node_allows(int(host, 16), op.role, "a job", Effect.RUN_PROGRAMS)
         if isinstance(op.args, Forget):
             self._check_forget(op.args)
-        if op.mesh_wide:
-            self._build_support.require_certificate_support(signer)
 
-    async def _check_trial(self, args: ApplySpec) -> None:
+    def _require_node_allows(self, node: int, needed: str, what: str, effect: Effect | None = None) -> None:
+        """Raises Refused if the last known settings of the target node forbid an operation.
+
+        The node's `max_role` must be at least the role `needed`, and its restriction setting must allow the operation's
+        `effect`. `what` names the operation in the error message.
+        """
+        swim = self._swim
+        target = (
+            swim.local if node == swim.local.id else swim.members.get(node) or self._fanout.inventory.entry(node)
+        )
+        if target is not None:
+            require_max_role(target.record.name, target.record.max_role, needed, what)
+            require_allowed(target.record.name, target.record.restriction, effect)
+
+    def _is_confirmation(self, op: Op) -> bool:
+        """Returns True if an `apply` op repeats the spec that awaits `qd confirm`, and so changes nothing."""
+        args = op.args_as(ApplySpec)
+        spec = self._trial.running
+        return spec is not None and args.confirm is None and (args.sha256, args.base) == (spec.sha256, spec.op_id)
+
+    async def _check_trial(self, op: Op) -> None:
         """Raises Refused `unconfirmed` if a new spec is applied while the active spec still awaits `qd confirm`.
 
         Applying the active spec again without `--confirm` is allowed, and confirms it if all its hosts respond.
         """
         spec = self._trial.running
         trial = self._trial
-        if args.confirm is not None:
-            self._build_support.require_rollback_support()
         if spec is None or spec.confirm is None:
             return
-        is_confirmation = args.confirm is None and (args.sha256, args.base) == (spec.sha256, spec.op_id)
-        if not is_confirmation:
+        if not self._is_confirmation(op):
             logger.debug("apply refused: spec %s is awaiting confirmation", spec.op_id)
             raise Refused(
                 "unconfirmed",
@@ -88,10 +109,36 @@ class CommitChecks:
         nodes = self._admin.state().nodes
         ended = {node for node, each in nodes.items() if each.ended and each.ended.at_ms >= spec.at_ms}
         hosts = {node: name for node, name in trial.hosts.items() if node not in ended}
-        await self._build_support.require_trial_active(spec.confirm.id, hosts)
+        await self._require_trial_active(spec.confirm.id, hosts)
+
+    async def _require_trial_active(self, confirm_id: str, hosts: Mapping[str, str]) -> None:
+        """Checks that a spec which awaits `qd confirm` is still active on all `hosts` (names by node id).
+
+        Raises Refused `no_answer` if a host doesn't respond, or `too_late` if one has already rolled back.
+        """
+        members = [member for member in self._fanout.live_members() if id_text(member.id) in hosts]
+        responses = await self._fanout.call_all(members, UNCONFIRMED.own_method, Query(), CONFIRM_TIMEOUT_S)
+        answered = {id_text(member.id) for member, _ in responses.received}
+        silent = {hosts[node] for node in hosts.keys() - answered}
+        if silent:
+            logger.debug("confirmation refused: %d hosts didn't respond", len(silent))
+            raise Refused(
+                "no_answer",
+                f"{some_names(sorted(silent))}: no response, so nothing is confirmed; all hosts roll back "
+                "to the previous spec at the deadline",
+            )
+        awaiting = set()
+        for member, response in responses.received:
+            for change in UNCONFIRMED.typed_rows(rows_of(response)):
+                if change.id == confirm_id:
+                    awaiting.add(id_text(member.id))
+        rolled_back = sorted(hosts[node] for node in answered - awaiting)
+        if rolled_back:
+            logger.debug("confirmation refused: %d hosts have rolled back", len(rolled_back))
+            raise Refused("too_late", f"{some_names(rolled_back)}: already rolled back to the previous spec")
 
     def _check_grant(self, args: Grant) -> None:
-        """Raises Refused if the key is expired or revoked, no admin would remain, or older nodes lack the role."""
+        """Raises Refused if the key is expired or revoked, or if no admin would remain."""
         # The admin chain's fold reports a malformed line.
         with log_and_ignore(logger, "checking a grant", LocalError):
             grant, line = parse_grant(args.line)
@@ -102,11 +149,6 @@ class CommitChecks:
             if grant.fingerprint in self._admin.state().cuts:
                 raise Refused("revoked_key", "that key was revoked; a new one is needed")
             self._require_admin(grant.fingerprint, line)
-            if grant.role == "append":
-                current = self._admin.state().roster.get(grant.fingerprint)
-                self._build_support.require_append_role_support(
-                    instead=current is not None and current.role != grant.role
-                )
 
     def _require_admin(self, changed_key: str, new_line: Line | None) -> None:
         """Raises Refused `last_admin` if changing this operator key would leave no unexpired key with the admin role.
@@ -132,12 +174,11 @@ class CommitChecks:
                 f"{args.name} is running; `qd kill {args.name}` stops it, and it won't be listed as away",
             )
 
-    def _check_spec(self, op: Op, content: bytes | None, current: Spec | None) -> bytes:
-        """Validates the spec of an `apply` op, and returns its content. Raises Refused if it is invalid or outdated."""
+    def _check_spec(self, args: ApplySpec, content: bytes | None, current: Spec | None) -> None:
+        """Raises Refused if the spec of an `apply` op is invalid or outdated."""
         if content is None:
             raise Refused("malformed", "apply_spec: the spec is missing")
-        base = getattr(op.args, "base", None)
-        if base is not None and base != (current.op_id if current is not None else ""):
+        if args.base is not None and args.base != (current.op_id if current is not None else ""):
             logger.debug("apply refused: it is based on an outdated spec")
             author = f"by {current.by}" if current is not None else "none"
             raise Refused(
@@ -151,10 +192,8 @@ class CommitChecks:
         except (LocalError, UnicodeDecodeError) as error:
             raise Refused("bad_spec", str(error)) from error
         self._check_alert_contacts(spec)
-        self._build_support.require_spec_compatible(spec)
         if spec.route:
             self._check_route_contacts(spec, hashlib.sha256(content).hexdigest(), current)
-        return content
 
     def _check_alert_contacts(self, spec: FleetSpec) -> None:
         """Raises Refused if an alert is addressed to a contact that only receives pings."""

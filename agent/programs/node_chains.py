@@ -35,6 +35,7 @@ from agent.core.ops.message import NAMESPACE, Op, role_suffices
 from agent.core.ops.operators_file import Operators
 from agent.mesh.access.authority import Authority
 from agent.mesh.admission.genesis_file import restore_genesis
+from agent.mesh.federation.fanout import Fanout
 from agent.mesh.network.connections import ConnectionPool
 from agent.mesh.network.duplicate_identity import PROCESS, TWINS, DuplicateIdentity, encode_process
 from agent.process.event_log import wall_ms
@@ -43,7 +44,6 @@ from agent.process.shutdown import Shutdown
 from agent.process.system.disk_threads import is_stalled
 from agent.process.tasks import Tasks
 from agent.process.ticker import longer_when_idle, tick_or_event
-from agent.programs.build_support import BuildSupport
 from agent.programs.commit_checks import CommitChecks
 from agent.programs.copies.member_fitness import NonHosts
 from agent.programs.copies.user_chains import APPEND, UserChains
@@ -86,7 +86,7 @@ class NodeChains:
     """Stores, replicates and commits to all chains of a node.
 
     Create this before the node accepts connections. `begin` loads the stored chains, and `follow_admin_chain` applies
-    new records. `name_of` returns a node's display name. `build_support` refuses records that older nodes can't read.
+    new records. `name_of` returns a node's display name.
     """
 
     def __init__(
@@ -96,7 +96,7 @@ class NodeChains:
         life: Shutdown,
         engine: Engine,
         connections: ConnectionPool,
-        build_support: BuildSupport,
+        fanout: Fanout,
         name_of: Callable[[int], str],
     ) -> None:
         self._context = context
@@ -162,16 +162,20 @@ class NodeChains:
         self._spec_wanted_s = 0.0
         self._chain_spec: SpecRecord | None = None
         """The active spec according to the admin chain, even if this node can't fetch or parse its content."""
-        self._build_support = build_support
-        self.trial = SpecTrial(context.journal, build_support.hosts, self._end_trial)
+        self.trial = SpecTrial(context.journal, self._other_hosts, self._end_trial)
         """Tracks a spec that was applied with `--confirm`, until it is confirmed or rolled back."""
         self._apply_lock = asyncio.Lock()
-        self._checks = CommitChecks(swim, build_support, self.admin, self.trial)
+        self._checks = CommitChecks(swim, fanout, self.admin, self.trial)
         self.duplicates = DuplicateIdentity(lambda reason: context.events.emit("node.twins", reason=reason))
         self._spec_backup = SpecBackup(context.journal)
         self._restore = OperatorStateRestore(context, engine, self.store, self.admin)
         self._admin_changed: asyncio.Event = asyncio.Event()
         self._tasks = Tasks("chains", expected=(Refused,))
+
+    def _other_hosts(self) -> dict[str, str]:
+        """Returns the names of the other live hosts, by node id."""
+        records = (member.record for member in self._swim.members.values() if member.present)
+        return {id_text(record.id): record.name for record in records if record.is_host}
 
     async def _release_reserve(self) -> bool:
         """Deletes a placeholder file to free disk space after a failed write. Returns True if one was deleted.
@@ -365,11 +369,6 @@ class NodeChains:
         """
         return self._chain_spec is not None and self.spec_record is None
 
-    async def too_old_for_spec(self) -> list[str]:
-        """Returns the names of the live nodes that can't read the active spec. They joined after it was applied."""
-        content = None if self.spec_record is None else self.admin.spec_bytes(self.spec_record)
-        return [] if content is None else await self._build_support.unable_to_read(content)
-
     def spec_problems(self) -> list[str]:
         """Returns a problem message if this node can't parse the active spec, or has failed to fetch it in time."""
         if self._chain_spec in (None, self.spec_record):
@@ -400,7 +399,7 @@ class NodeChains:
             return await self.users.append(op, message, signature, by, content)
         # The `base` of a spec is checked before its record is written. No other spec may come in between.
         async with self._apply_lock if op.verb == "apply" else contextlib.nullcontext():
-            await self._checks.check(op, signer, content, self.spec_record)
+            await self._checks.check(op, content, self.spec_record)
             spec = content if op.verb == "apply" else None  # the value of a secret is stored apart
             committed: CommitResult = await self.admin.commit_op(
                 message, signature, by, spec, timeout_s=COMMIT_WAIT_S

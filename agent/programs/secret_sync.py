@@ -27,10 +27,10 @@ from discovery.backoff import Backoff
 from discovery.error_log import log_and_ignore
 from discovery.errors import Refused, RemoteError
 from discovery.identity import id_text
-from discovery.levels import SECRETS, supports
 from discovery.links import Handler, Link
-from discovery.member import Member
+from discovery.member import Member, Record
 from discovery.rpc import Empty
+from discovery.versions import other_version, runs_this_version
 
 logger = logging.getLogger(__name__)
 
@@ -50,11 +50,13 @@ class SecretSync:
         self._own_id = id_text(context.id)
         self._changed = context.topics.secrets_changed
         self._fanout = fanout
+        self._has_removal = False
         self._wake = asyncio.Event()
         self._pause_s = RETRY_BACKOFF_S.initial
 
     def admin_changed(self, state: AdminState) -> None:
         """Deletes the secrets and contact URLs that `state` no longer lists, and triggers a fetch of the new ones."""
+        self._has_removal = state.lock_out is not None
         secrets = state.secrets
         contacts = state.contacts
         if state.is_locked_out(self._own_id):
@@ -84,7 +86,7 @@ class SecretSync:
             self._pause_s = RETRY_BACKOFF_S.next_delay(self._pause_s)
 
     async def _fetch(self) -> None:
-        for member in self._holders(FETCH_FANOUT):
+        for member in _sample(self._holders(), FETCH_FANOUT):
             lacking = list(self._store.missing_digests())
             if not lacking:
                 return
@@ -106,21 +108,21 @@ class SecretSync:
         def request(member: Member) -> KeepSecretRequest:
             return {"envelope": self._store.envelope_for(digest, member.record.pub)}
 
-        others = self._holders(PUSH_FANOUT)
+        eligible = [member for member in self._holders() if not self._is_withheld_from(member.record)]
+        others = _sample(eligible, PUSH_FANOUT)
         if not others:
             return True
         responses = await self._fanout.call_all(others, KEEP_SECRET, request, CALL_TIMEOUT_S, needs=None)
         return bool(responses.received)
 
-    def _holders(self, limit: int) -> list[Member]:
-        """Returns a random sample of up to `limit` live peers that may store secrets."""
-        eligible = [
-            member
-            for member in self._fanout.live_members()
-            if may_hold_secrets(member.record.kind, member.record.max_role)
-            and supports(member.record, SECRETS)
-        ]
-        return random.sample(eligible, min(limit, len(eligible)))
+    def _holders(self) -> list[Member]:
+        """Returns the live peers that may store secrets."""
+        members = self._fanout.live_members()
+        return [member for member in members if may_hold_secrets(member.record.kind, member.record.max_role)]
+
+    def _is_withheld_from(self, peer: Record) -> bool:
+        """Returns True if a peer gets no values, because its version might pass them on to a removed host."""
+        return self._has_removal and not runs_this_version(peer)
 
     async def _handle_fetch(self, link: Link, request: SecretValuesRequest) -> SecretValuesResponse:
         caller = next(
@@ -129,6 +131,9 @@ class SecretSync:
         if caller is None or not may_hold_secrets(caller.kind, caller.max_role):
             logger.debug("request for secrets refused: the caller is not a live host that may store them")
             raise Refused("max_role", "only hosts with max_role admin receive secrets and contacts")
+        if self._is_withheld_from(caller):
+            logger.debug("request for secrets refused: the caller runs another version, and a host was removed")
+            raise Refused("old_build", other_version(caller.name))
         envelopes = (self._store.envelope_for(digest, caller.pub) for digest in request["digests"])
         return {"envelopes": [envelope for envelope in envelopes if envelope is not None]}
 
@@ -146,3 +151,7 @@ class SecretSync:
 
     def methods(self) -> dict[str, Handler]:
         return {**SECRET_VALUES.serve(self._handle_fetch), **KEEP_SECRET.serve(self._handle_push)}
+
+
+def _sample(members: list[Member], limit: int) -> list[Member]:
+    return random.sample(members, min(limit, len(members)))

@@ -47,8 +47,8 @@ from discovery.swim import Swim
 NODE_REPORT_TIMEOUT_S = 3.0
 PROBLEMS_SHOWN_MAX = 10
 """Maximum number of problems that are shown individually for each list."""
-_RELEASED_NAMES = {"disks": "file systems", "daemons": "services"}
-"""The label (`what`) that released versions give to a list's checks, where it differs from the list's name."""
+_LIST_LABELS = {"disks": "file systems", "daemons": "services"}
+"""The label (`what`) of a list's checks, where it differs from the list's name."""
 
 
 class DoctorMethods:
@@ -110,9 +110,6 @@ class DoctorMethods:
                 "python": cast(PythonInfo | None, node.get("python")) if isinstance(node, dict) else None,
                 "self_test": report.get("self_test"),
             }
-            if "self_test" not in report:
-                # The node's version is too old to report a self-test.
-                node_reports.missing.old.add(member.record.name)
 
         # The defects of this node and of the mesh already have their own checks below.
         own_id = id_text(self._swim.local.id)
@@ -151,33 +148,15 @@ class DoctorMethods:
     async def defects(self, query: Query) -> Listing[ListedDefect]:
         """Returns the failed self-checks of all hosts.
 
-        Unless `query.brief` or `query.nodes` is set, adds mesh-wide problems with the spec, the alerts and the mesh
-        name.
+        Unless `query.brief` or `query.nodes` is set, adds mesh-wide problems with the alerts and the mesh name.
         """
         listing = await self._lists.ask(DEFECTS, query)
-        outdated = listing.missing.old
-        listing.missing.old = set()  # `qd unwatched` lists the outdated nodes
         if query.brief or query.nodes is not None:
             return listing
 
-        defects = await self._unreadable_spec_defects(outdated)
-        defects += _defects([*await self._alert_checks(), *self._name_conflicts.checks()])
+        defects = _defects([*await self._alert_checks(), *self._name_conflicts.checks()])
         listing.rows += [{**row, "mesh": self._swim.local.record.mesh} for row in Listing.of(defects).rows]
         return listing
-
-    async def _unreadable_spec_defects(self, outdated: set[str]) -> list[ListedDefect]:
-        """Returns a defect for each of the named hosts whose version is too old to read the active spec."""
-        if not outdated:
-            return []
-        members = self._fanout.live_members()
-        too_old = outdated.intersection(await self._chains.too_old_for_spec())
-        reason = "its version can't read the active spec, so the node ignores it; `qd deploy` upgrades it"
-        records = (member.record for member in members)
-        return [
-            ListedDefect(node=record.name, node_id=id_text(record.id), subject="spec", reason=reason)
-            for record in records
-            if record.is_host and record.name in too_old
-        ]
 
     def _adoption_checks(
         self, daemons: Sequence[Mapping[str, object]], notes: list[str]
@@ -232,7 +211,7 @@ def _list_checks(name: str, problems: Sequence[Problem]) -> list[DoctorCheck]:
     rest = len(problems) - PROBLEMS_SHOWN_MAX
     if rest > 0:
         texts.append(f"and {rest} more; `qd {LISTS[name].command_name or 'status'}` lists them")
-    what = _RELEASED_NAMES.get(name, name)
+    what = _LIST_LABELS.get(name, name)
     return [{"what": what, "ok": None, "text": text, "of_mesh": True} for text in texts]
 
 

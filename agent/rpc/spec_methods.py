@@ -11,7 +11,7 @@ from functools import lru_cache, partial
 from agent.chain.admin.admin_rules import SPECS_MIN
 from agent.chain.admin.admin_state import Spec
 from agent.context.node_context import NodeContext
-from agent.core.api.specs import SpecContent, SpecTextRequest
+from agent.core.api.specs import ReadsSpecResponse, SpecContent, SpecTextRequest
 from agent.core.lists.listing import Listing, Query
 from agent.core.lists.specs import ListedSpec
 from agent.process.event_log import wall_ms
@@ -102,6 +102,14 @@ class SpecMethods:
             if key in self._summaries:
                 summaries[spec.op_id] = self._summaries[key]
         return summaries
+
+
+async def reads_spec(link: Link, request: SpecContent) -> ReadsSpecResponse:
+    try:
+        read_spec(request["content"].decode())
+    except (LocalError, UnicodeDecodeError) as error:
+        return {"why": str(error)}
+    return {"why": None}
 
 
 def _with_predecessors(specs: Sequence[Spec]) -> Iterator[tuple[Spec | None, Spec]]:

@@ -7,7 +7,7 @@ from discovery.rpc import Method
 
 class SpecRequest(TypedDict, total=False):
     target: str | None
-    """Id of the node to ask; by default the connected node. Before 0.6.0 it only selects the mesh."""
+    """Id of the node to ask; by default the connected node."""
     mesh: str | None
     """The target's mesh. Agents ignore this key."""
 
@@ -78,4 +78,4 @@ SPEC = Method("spec", SpecRequest, SpecResponse)
 SPEC_TEXT = Method("spec_text", SpecTextRequest, SpecContent)
 """Returns a spec file exactly as it was applied."""
 READS_SPEC = Method("reads_spec", SpecContent, ReadsSpecResponse)
-"""Checks that the called node's version can read a spec."""
+"""Checks that the called node can parse a spec. The previous release calls this before it commits `qd confirm`."""

@@ -11,7 +11,6 @@ from agent.chain.admin.secrets import limit_problem
 from agent.context.node_context import NodeContext
 from agent.core.ops.message import Op
 from agent.core.ops.secret_args import AddContact, SetSecret
-from agent.programs.build_support import BuildSupport
 from agent.programs.handlers.op_handlers import Handler
 from agent.programs.node_chains import NodeChains
 from agent.programs.secret_sync import SecretSync
@@ -29,13 +28,11 @@ class SecretHandlers:
         self,
         context: NodeContext,
         chains: NodeChains,
-        build_support: BuildSupport,
         sync: SecretSync,
         check_contact: CheckContact,
     ) -> None:
         self._context = context
         self._chains = chains
-        self._build_support = build_support
         self._sync = sync
         self._check_contact = check_contact
 
@@ -52,9 +49,6 @@ class SecretHandlers:
             raise Refused(
                 "max_role", f"{self._context.name} doesn't receive secrets or contacts; use another host"
             )
-        self._build_support.require_secrets_support()
-        if isinstance(op.args, AddContact) and op.args.report is not None:
-            self._build_support.require_reports_support()
         state = self._chains.admin.state()
         # Check the limits now, before a test notification is sent to the contact.
         reason = limit_problem(op.args, state.secrets, state.contacts)

@@ -24,7 +24,7 @@ from agent.jobs import (
     turn_tracker,
 )
 from agent.jobs.job_methods import JobMethods
-from discovery import levels
+from discovery import versions
 from discovery.errors import Refused
 from discovery.identity import node_id
 from discovery.lifecycle import State
@@ -68,7 +68,7 @@ class FakeMesh:
         self._feeds = {}
         self.hosts = []
         for name, key in zip("abc", sorted((bytes([n]) * 32 for n in range(3)), key=node_id), strict=True):
-            fields = {"kind": "compute", "state": State.ALIVE, "level": levels.LEVEL, "host": name.encode()}
+            fields = {"kind": "compute", "state": State.ALIVE, "level": versions.LEVEL, "host": name.encode()}
             record = Record(pub=key, mesh="lab", name=name, incarnation=1, version=1, addrs=[], **fields)
             self.hosts.append(FakeHost(self, record, folder / name))
         self.inventory = Fake(away=self._away, are_all_hosts_accounted_for=lambda: not self._away())

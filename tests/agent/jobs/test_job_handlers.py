@@ -35,10 +35,6 @@ def test_invalid_job_is_refused(mesh, host):
     assert refusal_of_job(host, batches=[[host.id], [host.id]]) == "malformed"
     assert refusal_of_job(host, batches=[["f" * 16]]) == "unknown"
     assert refusal_of_job(host, until_ms=mesh.now_ms + DURATION_MAX_MS + 1) == "too_long_lived"
-    mesh.hosts[1].set_record(level=3)
-    assert refusal_of_job(host, **PATCH) == "old_build"
-    assert refusal_of_job(host, **RUN, settle_ms=0) == "old_build"
-    assert refusal_of_job(host, **RUN) is None
 
 
 @pytest.mark.parametrize("dead", [0, 2])
@@ -72,15 +68,6 @@ def test_only_a_failed_host_is_retried_also_after_the_job_is_done(mesh, host):
     assert refusal(host, "job_resume", JobRef(job, retry=[host.id])) is None
     assert refusal(host, "job_pause", JobRef(job, retry=[host.id])) == "malformed"
     assert refusal(host, "job_resume", JobRef(job, retry=[mesh.hosts[1].id])) == "not_failed"
-
-
-@pytest.mark.parametrize(("old", "code"), [(0, None), (1, "old_build"), (2, "old_build")])
-def test_retry_needs_a_recent_version_on_the_remaining_hosts(mesh, host, old, code):
-    failed = mesh.hosts[1]
-    failed.endings["work"] = exited(1)
-    job = mesh.play(RUN, "a b c")
-    mesh.hosts[old].set_record(level=3)
-    assert refusal(host, "job_resume", JobRef(job, retry=[failed.id])) == code
 
 
 def test_failed_job_can_be_retried_although_a_later_host_has_left_the_mesh(mesh, host):

@@ -1,8 +1,8 @@
 """Ops that the fold would count, but that the current time, members or spec forbid."""
 
+import asyncio
 import hashlib
 from types import SimpleNamespace
-from unittest.mock import Mock, call
 
 import pytest
 
@@ -11,10 +11,12 @@ from agent.chain.admin.secrets import Contact
 from agent.chain.hlc import BEGINNING
 from agent.core.ops.exec_args import Confirm
 from agent.core.ops.message import decode_op
-from agent.core.restrictions import Effect
-from agent.programs.build_support import BuildSupport
 from agent.programs.commit_checks import CommitChecks
+from discovery.errors import Refused, Unreachable
 from discovery.identity import id_text
+from discovery.lifecycle import State
+from discovery.member import Record
+from discovery.versions import LEVEL
 from tests.agent.chain.chain_records import (
     GENESIS,
     NODES,
@@ -26,6 +28,7 @@ from tests.agent.chain.chain_records import (
     mesh_op,
     ulid,
 )
+from tests.agent.mesh.federation.fanouts import FanoutOver
 from tests.refusals import refusal_code
 
 OWN, PRESENT, AWAY = 1, 2, 3
@@ -44,22 +47,45 @@ def spec_of(content, **fields):
     return Spec(ulid(1), hashlib.sha256(content).hexdigest(), "ops1", BEGINNING, 100, **fields)
 
 
-class Node:
-    """`check` and `apply` return the code of a refusal, or None."""
+def member(node, **fields):
+    fields = {"kind": "compute", "level": LEVEL, "state": State.ALIVE, "addrs": []} | fields
+    record = Record(pub=bytes(32), mesh="alpha", name=f"web-{node}", incarnation=1, version=1, **fields)
+    return SimpleNamespace(id=node, record=record)
 
-    def __init__(self, content=b"", **state):
+
+class Peers(FanoutOver):
+    """One live member, whose unconfirmed changes are `awaiting`, and one host that is away."""
+
+    inventory = None
+
+    def __init__(self, present, away):
+        super().__init__([present], self._answer)
+        self.inventory = SimpleNamespace(entry={AWAY: away}.get)
+        self.awaiting = [{"id": CONFIRM["id"], "op": "apply"}]
+
+    async def _answer(self, member, method, request):
+        if isinstance(self.awaiting, Exception):
+            raise self.awaiting
+        return {"rows": self.awaiting}
+
+
+class Node:
+    """`check` and `apply` return the code of a refusal, or None. `records` has record fields by node."""
+
+    def __init__(self, content=b"", records=None, **state):
         self.state = AdminState(**state)
-        self.builds = Mock(spec=BuildSupport)
-        swim = SimpleNamespace(
-            local=SimpleNamespace(id=OWN, record=SimpleNamespace(mesh="alpha")), present={PRESENT}
-        )
+        own, present, away = (member(node, **(records or {}).get(node, {})) for node in (OWN, PRESENT, AWAY))
+        self.peers = Peers(present, away)
+        swim = SimpleNamespace(local=own, members={PRESENT: present}, present={PRESENT})
         admin = SimpleNamespace(state=lambda: self.state, spec_bytes=lambda spec: content)
-        trial = SimpleNamespace(running=self.state.spec, left_ms=1000, hosts={"a": "web-1", "b": "web-2"})
-        self.checks = CommitChecks(swim, self.builds, admin, trial)
+        spec = self.state.spec
+        running = spec if spec and spec.confirm else None
+        self.trial = SimpleNamespace(running=running, left_ms=1000, hosts={id_text(PRESENT): "web-2"})
+        self.checks = CommitChecks(swim, self.peers, admin, self.trial)
 
     def check(self, verb, content=None, **args):
         op = decode_op(mesh_op(verb, args, 2, NODES[0]))
-        return refusal_code(self.checks.check, op, "signer", content, self.state.spec)
+        return refusal_code(self.checks.check, op, content, self.state.spec)
 
     def apply(self, content, **args):
         return self.check("apply", content, sha256=hashlib.sha256(content).hexdigest(), **args)
@@ -95,24 +121,65 @@ def test_running_node_is_not_forgotten():
     assert codes == ["alive", "alive", None]
 
 
-def test_op_is_checked_against_the_limits_and_versions_of_the_hosts_it_concerns():
-    node = Node(roster=genesis_roster(GENESIS))
-    node.check("order", node=id_text(AWAY), name="web", op="drain", within_ms=1)
-    node.check("job", batches=[[id_text(OWN)], [id_text(PRESENT)]], until_ms=1)
-    node.check("grant_operator", line=line(OPS2, "ops2", "append"))
-    node.apply(SPEC, confirm=CONFIRM)
-    expected = [
-        call.require_orders_support(AWAY),
-        call.require_node_allows(AWAY, "operate", "drain"),
-        call.require_node_allows(OWN, "admin", "a job", Effect.RUN_PROGRAMS),
-        call.require_node_allows(PRESENT, "admin", "a job", Effect.RUN_PROGRAMS),
-        call.require_append_role_support(instead=True),
-        call.require_rollback_support(),
-        call.require_spec_readable(SPEC),
-        call.require_certificate_support("signer"),
-    ]
-    node.builds.assert_has_calls(expected, any_order=True)
-    node.builds.require_spec_compatible.assert_called_once()
+@pytest.mark.parametrize("host", [OWN, PRESENT, AWAY])
+@pytest.mark.parametrize(
+    ("limit", "code"), [({}, None), ({"limit": 1}, "max_role"), ({"restriction": "console"}, "console")]
+)
+def test_job_is_refused_for_a_limited_node_whether_local_present_or_away(host, limit, code):
+    assert Node(records={host: limit}).check("job", batches=[[id_text(host)]], until_ms=1) == code
+
+
+@pytest.mark.parametrize(("limit", "code"), [(1, None), (2, "max_role")])
+def test_order_is_refused_if_the_max_role_of_its_host_forbids_it(limit, code):
+    node = Node(records={AWAY: {"limit": limit}})
+    assert node.check("order", node=id_text(AWAY), name="web", op="drain", within_ms=1) == code
+
+
+@pytest.mark.parametrize(
+    ("records", "code"),
+    [
+        ({PRESENT: {"level": LEVEL - 1}}, "old_build"),
+        ({PRESENT: {"level": LEVEL + 1}}, "old_build"),
+        ({PRESENT: {"level": LEVEL - 1, "restriction": "read_only"}}, "old_build"),
+        ({PRESENT: {"level": LEVEL - 1, "workstation": True}}, None),
+        ({PRESENT: {"level": LEVEL - 1, "kind": "console"}}, None),
+        ({AWAY: {"level": LEVEL - 1}}, None),
+    ],
+    ids=["older", "newer", "read-only", "workstation", "console", "dead"],
+)
+def test_only_a_live_host_of_another_version_blocks_specs_and_jobs(records, code):
+    node = Node(records=records)
+    assert node.apply(SPEC) == code
+    assert node.apply(SPEC, confirm=CONFIRM) == code
+    assert node.check("job", batches=[[id_text(OWN)]], until_ms=1) == code
+    assert node.check("job_resume", job=ulid(1)) == code
+
+
+def test_refusal_in_a_mixed_mesh_names_the_host():
+    node = Node(records={PRESENT: {"level": LEVEL - 1}})
+    op = decode_op(mesh_op("job_resume", {"job": ulid(1)}, 2, NODES[0]))
+    with pytest.raises(Refused, match=r"^web-2 runs another version"):
+        asyncio.run(node.checks.check(op, None, None))
+
+
+@pytest.mark.parametrize(
+    ("verb", "args"),
+    [
+        ("job_pause", {"job": ulid(1)}),
+        ("job_cancel", {"job": ulid(1)}),
+        ("update", {"state": "updating"}),
+        ("drain", {"state": "draining"}),
+        ("cordon", {}),
+        ("order", {"node": id_text(AWAY), "name": "web", "op": "update", "within_ms": 1}),
+        ("revoke_operator", {"fingerprint": fingerprint(OPS2)}),
+        ("grant_operator", {"line": line(STRANGER, "new", "append")}),
+        ("apply", {"sha256": hashlib.sha256(SPEC).hexdigest(), "base": ulid(1)}),
+    ],
+)
+def test_mixed_mesh_allows_other_ops_and_the_confirmation_of_a_spec(verb, args):
+    records = {node: {"level": LEVEL - 1} for node in (PRESENT, AWAY)}
+    spec = spec_of(SPEC, confirm=Confirm(**CONFIRM))
+    assert Node(records=records, spec=spec, roster=genesis_roster(GENESIS)).check(verb, SPEC, **args) is None
 
 
 def test_spec_that_was_compared_with_another_than_the_active_one_is_refused():
@@ -125,14 +192,34 @@ def test_spec_that_was_compared_with_another_than_the_active_one_is_refused():
     ]
 
 
-def test_unconfirmed_spec_admits_only_its_confirmation_which_needs_the_remaining_hosts():
-    ended = {"a": Desired(ended=Ended(99)), "b": Desired(ended=Ended(100))}
-    node = Node(spec=spec_of(SPEC, confirm=Confirm(**CONFIRM)), nodes=ended)
+def test_unconfirmed_spec_admits_only_its_confirmation():
+    node = Node(spec=spec_of(SPEC, confirm=Confirm(**CONFIRM)))
     assert node.apply(SPEC + b"# other", base=ulid(1)) == "unconfirmed"
     assert node.apply(SPEC, base=ulid(1), confirm=CONFIRM) == "unconfirmed"
     assert node.apply(SPEC) == "unconfirmed"
     assert node.apply(SPEC, base=ulid(1)) is None
-    node.builds.require_trial_active.assert_awaited_once_with("k3f9", {"a": "web-1"})
+
+
+@pytest.mark.parametrize(
+    ("awaiting", "code"),
+    [
+        ([{"id": "other", "op": "apply"}], "too_late"),
+        (Unreachable("no answer"), "no_answer"),
+        (Refused("unknown_method", "no such method"), "no_answer"),
+    ],
+)
+def test_spec_is_confirmed_only_if_every_host_still_waits_for_that(awaiting, code):
+    node = Node(spec=spec_of(SPEC, confirm=Confirm(**CONFIRM)))
+    node.peers.awaiting = awaiting
+    assert node.apply(SPEC, base=ulid(1)) == code
+
+
+@pytest.mark.parametrize(("ended_ms", "code"), [(99, "no_answer"), (100, None)])
+def test_confirmation_needs_a_dead_host_unless_an_operator_ended_it_after_the_apply(ended_ms, code):
+    ended = {id_text(AWAY): Desired(ended=Ended(ended_ms))}
+    node = Node(spec=spec_of(SPEC, confirm=Confirm(**CONFIRM)), nodes=ended)
+    node.trial.hosts[id_text(AWAY)] = "web-3"
+    assert node.apply(SPEC, base=ulid(1)) == code
 
 
 @pytest.mark.parametrize(

@@ -6,19 +6,20 @@ from unittest.mock import Mock
 
 import pytest
 
-from agent.chain.admin.admin_state import AdminState
+from agent.chain.admin.admin_state import AdminState, LockOut
 from agent.chain.admin.secrets import Secret
 from agent.programs.secret_sync import RETRY_BACKOFF_S, SecretSync
 from agent.secrets.envelope import digest_of, seal
 from agent.secrets.secret_store import SecretStore
 from discovery.identity import id_text
-from discovery.levels import LEVEL
+from discovery.versions import LEVEL
 from tests.agent.chain.chain_records import NODES
 from tests.refusals import refusal_code
 
 ENVELOPE = seal(b"hunter2", NODES[0].pub)
 SECRET = Secret(digest_of(ENVELOPE), "ops1", 1, ())
 STATE = AdminState(secrets={"db": SECRET})
+LOCK_OUT = LockOut("op", frozenset(), generation=2)
 
 
 class Host:
@@ -27,6 +28,7 @@ class Host:
     def __init__(self, folder, identity):
         self.id = identity.id
         self.record = Mock(kind="compute", max_role="admin", level=LEVEL, pub=identity.pub)
+        self.record.name = "web"
         self.link = SimpleNamespace(login=SimpleNamespace(node=self.id))
         self.store = SecretStore(folder, identity, holder=True)
         self.peers = []
@@ -68,6 +70,19 @@ def test_console_or_limited_host_gets_no_value_asked_or_unasked(hosts, limit):
         refusal_code(holder.sync.methods()["secret_values"], other.link, {"digests": [SECRET.sha256]})
         == "max_role"
     )
+
+
+@pytest.mark.parametrize(
+    ("lock_out", "level", "code"),
+    [(None, LEVEL - 1, None), (LOCK_OUT, LEVEL, None), (LOCK_OUT, LEVEL - 1, "old_build")],
+)
+def test_host_of_another_version_gets_no_value_after_a_removal(hosts, lock_out, level, code):
+    holder, other = hosts
+    other.record.level = level
+    holder.sync.admin_changed(AdminState(secrets=STATE.secrets, lock_out=lock_out))
+    asyncio.run(holder.sync.spread(SECRET.sha256))
+    assert other.store.has(SECRET) == (code is None)
+    assert refusal_code(holder.sync.methods()["secret_values"], other.link, {"digests": [SECRET.sha256]}) == code
 
 
 def test_caller_that_is_no_live_member_gets_no_value(hosts):

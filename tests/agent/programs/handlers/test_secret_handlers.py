@@ -1,7 +1,7 @@
 """A host stores a secret or contact only if it is the signed value, and usable."""
 
 from types import SimpleNamespace
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -24,7 +24,7 @@ async def check_contact(args, url):
 
 
 async def add_contact(
-    folder, *, value=b"json://a.example", to=HOST, holder=True, contacts=0, too_old=None, **args
+    folder, *, value=b"json://a.example", to=HOST, holder=True, contacts=0, **args
 ):
     """Runs the steps of the op in a mesh whose other hosts are away, and whose spec sends an alert to `phone`."""
     store = SecretStore(folder, HOST, holder=holder)
@@ -33,11 +33,8 @@ async def add_contact(
         admin=SimpleNamespace(state=lambda: AdminState(contacts=dict.fromkeys(range(contacts)))),
         spec=SimpleNamespace(alert=[SimpleNamespace(name="down", to=["phone"])]),
     )
-    builds = Mock()
-    if too_old:
-        getattr(builds, f"require_{too_old}_support").side_effect = Refused("old_build", "too old")
     sync = SimpleNamespace(spread=AsyncMock(return_value=False))
-    handler = SecretHandlers(context, chains, builds, sync, check_contact).handlers()["add_contact"]
+    handler = SecretHandlers(context, chains, sync, check_contact).handlers()["add_contact"]
     envelope = seal(value, to.pub)
     op = decode_op(
         mesh_op(
@@ -52,9 +49,7 @@ async def add_contact(
 @pytest.mark.parametrize(
     ("case", "code"),
     [
-        ({"too_old": "reports"}, None),
-        ({"too_old": "reports", "report": {"schedule": "0 8 * * 1", "timezone": "UTC"}}, "old_build"),
-        ({"too_old": "secrets"}, "old_build"),
+        ({"report": {"schedule": "0 8 * * 1", "timezone": "UTC"}}, None),
         ({"ping_ms": 5000, "name": "outside"}, None),
         ({"ping_ms": 5000}, "in_use"),
         ({"holder": False, "value": b"unreachable"}, "max_role"),
