@@ -38,9 +38,7 @@ class JobHandlers:
         if args.images is not None and (args.argv or any(len(batch) > 1 for batch in args.batches)):
             raise Refused("malformed", "an image job takes one host at a time, and runs no command")
         if args.until_ms > wall_ms() + DURATION_MAX_MS:
-            raise Refused(
-                "too_long_lived", f"a job may last for {DURATION_MAX_MS // DAY_MS} days at most"
-            )
+            raise Refused("too_long_lived", f"a job may last for {DURATION_MAX_MS // DAY_MS} days at most")
         known = {id_text(node) for node in (*self._swim.members, self._swim.local.id)}
         unknown = [host for host in hosts if host not in known]
         if unknown:

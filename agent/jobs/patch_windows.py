@@ -175,7 +175,9 @@ class PatchWindows:
             if wall_ms() >= start_ms + (stand_by_s - SKIP_AHEAD_S) * 1000:
                 await self._commit(spec, *plan_missed(entry, start_ms, nodes, why, id_text(self._context.id)))
 
-    async def _begin_first_possible(self, spec: Spec, due: Sequence[tuple[int, PatchSpec]], nodes: Sequence[KnownHost]) -> None:
+    async def _begin_first_possible(
+        self, spec: Spec, due: Sequence[tuple[int, PatchSpec]], nodes: Sequence[KnownHost]
+    ) -> None:
         """Starts the job of the first patch window in `due` that can start now.
 
         Records for each skipped window why it can't start.

@@ -61,8 +61,7 @@ class CommitChecks:
         if isinstance(op.args, Revoke):
             self._require_admin(op.args.fingerprint, None)
         if isinstance(op.args, OrderArgs):
-            self._require_node_allows(                int(op.args.node, 16), max_role_for(op.args.op), op.args.op
-            )
+            self._require_node_allows(int(op.args.node, 16), max_role_for(op.args.op), op.args.op)
         if isinstance(op.args, JobArgs):
             for host in op.args.hosts:
                 self._require_node_allows(int(host, 16), op.role, "a job", Effect.RUN_PROGRAMS)
@@ -77,7 +76,9 @@ class CommitChecks:
         """
         swim = self._swim
         target = (
-            swim.local if node == swim.local.id else swim.members.get(node) or self._fanout.inventory.entry(node)
+            swim.local
+            if node == swim.local.id
+            else swim.members.get(node) or self._fanout.inventory.entry(node)
         )
         if target is not None:
             require_max_role(target.record.name, target.record.max_role, needed, what)
@@ -87,7 +88,11 @@ class CommitChecks:
         """Returns True if an `apply` op repeats the spec that awaits `qd confirm`, and so changes nothing."""
         args = op.args_as(ApplySpec)
         spec = self._trial.running
-        return spec is not None and args.confirm is None and (args.sha256, args.base) == (spec.sha256, spec.op_id)
+        return (
+            spec is not None
+            and args.confirm is None
+            and (args.sha256, args.base) == (spec.sha256, spec.op_id)
+        )
 
     async def _check_trial(self, op: Op) -> None:
         """Raises Refused `unconfirmed` if a new spec is applied while the active spec still awaits `qd confirm`.

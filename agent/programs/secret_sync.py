@@ -28,9 +28,9 @@ from discovery.error_log import log_and_ignore
 from discovery.errors import Refused, RemoteError
 from discovery.identity import id_text
 from discovery.links import Handler, Link
-from discovery.member import Member, Record
+from discovery.member import Member
 from discovery.rpc import Empty
-from discovery.versions import other_version, runs_this_version
+from discovery.versions import may_get_new_secrets, secrets_withheld
 
 logger = logging.getLogger(__name__)
 
@@ -56,7 +56,7 @@ class SecretSync:
 
     def admin_changed(self, state: AdminState) -> None:
         """Deletes the secrets and contact URLs that `state` no longer lists, and triggers a fetch of the new ones."""
-        self._has_removal = state.lock_out is not None
+        self._has_removal = state.has_removal
         secrets = state.secrets
         contacts = state.contacts
         if state.is_locked_out(self._own_id):
@@ -108,7 +108,7 @@ class SecretSync:
         def request(member: Member) -> KeepSecretRequest:
             return {"envelope": self._store.envelope_for(digest, member.record.pub)}
 
-        eligible = [member for member in self._holders() if not self._is_withheld_from(member.record)]
+        eligible = [member for member in self._holders() if self._may_send_to(member)]
         others = _sample(eligible, PUSH_FANOUT)
         if not others:
             return True
@@ -120,21 +120,24 @@ class SecretSync:
         members = self._fanout.live_members()
         return [member for member in members if may_hold_secrets(member.record.kind, member.record.max_role)]
 
-    def _is_withheld_from(self, peer: Record) -> bool:
-        """Returns True if a peer gets no values, because its version might pass them on to a removed host."""
-        return self._has_removal and not runs_this_version(peer)
+    def _may_send_to(self, member: Member) -> bool:
+        return may_get_new_secrets(member.record, after_removal=self._has_removal)
+
+    def excluded_hosts(self) -> list[str]:
+        """Returns the names of the live hosts that get no values until they are upgraded."""
+        return [member.record.name for member in self._holders() if not self._may_send_to(member)]
 
     async def _handle_fetch(self, link: Link, request: SecretValuesRequest) -> SecretValuesResponse:
-        caller = next(
-            (member.record for member in self._fanout.live_members() if member.id == link.login.node), None
-        )
-        if caller is None or not may_hold_secrets(caller.kind, caller.max_role):
+        caller = next((member for member in self._holders() if member.id == link.login.node), None)
+        if caller is None:
             logger.debug("request for secrets refused: the caller is not a live host that may store them")
             raise Refused("max_role", "only hosts with max_role admin receive secrets and contacts")
-        if self._is_withheld_from(caller):
-            logger.debug("request for secrets refused: the caller runs another version, and a host was removed")
-            raise Refused("old_build", other_version(caller.name))
-        envelopes = (self._store.envelope_for(digest, caller.pub) for digest in request["digests"])
+        if not self._may_send_to(caller):
+            logger.debug(
+                "request for secrets refused: the caller runs another version, and a host was removed"
+            )
+            raise Refused("old_build", secrets_withheld(caller.record.name))
+        envelopes = (self._store.envelope_for(digest, caller.record.pub) for digest in request["digests"])
         return {"envelopes": [envelope for envelope in envelopes if envelope is not None]}
 
     async def _handle_push(self, link: Link, request: KeepSecretRequest) -> Empty:

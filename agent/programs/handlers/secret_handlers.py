@@ -16,6 +16,7 @@ from agent.programs.node_chains import NodeChains
 from agent.programs.secret_sync import SecretSync
 from agent.secrets.envelope import digest_of, unseal
 from discovery.errors import Refused, RemoteError
+from discovery.versions import secrets_withheld
 
 CheckContact = Callable[[AddContact, bytes], Awaitable[None]]
 """Takes a new contact and its URL. Raises Refused if this host can't send to it."""
@@ -85,9 +86,15 @@ class SecretHandlers:
             ) from error
 
     async def _replicate(self, op: Op, by: str) -> str | None:
-        if await self._sync.spread(_args(op).sha256):
-            return None
-        return f"only {self._context.name} has it so far; the other hosts fetch it once they are reachable"
+        notes = []
+        if not await self._sync.spread(_args(op).sha256):
+            notes.append(
+                f"only {self._context.name} has it so far; the other hosts fetch it once they are reachable"
+            )
+        excluded = self._sync.excluded_hosts()
+        if excluded:
+            notes.append(secrets_withheld(*excluded))
+        return "; ".join(notes) or None
 
 
 def _args(op: Op) -> SetSecret | AddContact:

@@ -304,10 +304,11 @@ def test_remote_copy_settles_only_if_it_started_during_the_turn(monkeypatch, age
     assert [condition.settling for condition in unmet] == settling
 
 
-def test_finished_host_with_an_old_version_only_has_to_be_online():
+def test_finished_host_that_lacks_the_method_counts_as_not_responding():
     responses = Responses(missing=SimpleNamespace(old={"2"}))
     fanout = Mock(live_members=list, call_all=AsyncMock(return_value=responses))
-    assert asyncio.run(HealthGate(None, None, fanout, str).unmet_on_done_hosts("j", [id_text(2)])) == []
+    unmet = asyncio.run(HealthGate(None, None, fanout, str).unmet_on_done_hosts("j", [id_text(2)]))
+    assert unmet_text(unmet) == "2 not responding since its turn"
     fanout.call_all.assert_awaited_once_with([], JOB_LACKS, {"job": "j"}, 10, needs="lacks")
 
 

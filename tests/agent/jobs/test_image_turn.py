@@ -7,7 +7,7 @@ import pytest
 
 from agent.core.lists.jobs import ListedJob, job_problems
 from agent.core.lists.problem import Rank
-from agent.core.ops.job_args import ImageArgs, JobArgs
+from agent.core.ops.job_args import ImageArgs
 from agent.images import IMAGES_FOLDER
 from agent.images.update.plan import UpdateError
 from agent.images.update.records import load_records
@@ -15,12 +15,10 @@ from agent.jobs.gate_conditions import UnmetCondition
 from agent.jobs.host_turn import CHECK_S
 from agent.jobs.job_state import Turns
 from agent.patches.package_state import Plan, StaleUnits
-from agent.spec.compat import needed_levels
-from discovery import levels
 from discovery.errors import LocalError
 from tests.agent.images.update.model_engine import ModelEngine, Registry, install
 from tests.agent.jobs.fake_host import CURRENT
-from tests.agent.jobs.fake_mesh import PATCH, RUN
+from tests.agent.jobs.fake_mesh import RUN
 from tests.agent.jobs.test_job_handlers import refusal_of_job
 from tests.agent.jobs.test_patch_windows import apply_spec, run_until
 from tests.agent.jobs.test_window_plan import entry
@@ -235,16 +233,12 @@ def test_all_hosts_get_one_image_despite_releases_restarts_power_cuts_and_retrie
     assert [host.containers.volumes() for host in mesh.hosts] == volumes
 
 
-def test_image_job_is_refused_while_any_live_host_is_older(mesh, host):
+def test_image_job_runs_no_command(mesh, host):
     assert refusal_of_job(host, **UPDATE) is None
     assert refusal_of_job(host, **UPDATE, **RUN) == "malformed"
-    mesh.hosts[2].set_record(level=6)
-    assert refusal_of_job(host, **UPDATE, batches=[[host.id]]) == "old_build"
-    assert "images" not in msgspec.to_builtins(JobArgs(batches=[[host.id]], until_ms=1, **PATCH))
 
 
 @pytest.mark.parametrize(("key", "value"), [("images", '["a/b/c"]'), ("packages", "false")])
-def test_new_keys_of_a_window_are_validated_and_need_the_new_version(key, value):
-    assert list(needed_levels(f"[[patch]]\n{key} = {value}")) == [(levels.SPEC_0_7, f"`{key}` in [[patch]]")]
+def test_image_keys_of_a_window_are_validated(key, value):
     with pytest.raises(LocalError, match=key):
         entry(**{key: value})

@@ -4,10 +4,12 @@ from types import SimpleNamespace as Fake
 
 import pytest
 
+from agent.core.lists.jobs import JOBS
 from agent.core.ops.job_args import Window
 from agent.patches.package_state import Plan
 from discovery.errors import Refused
 from discovery.lifecycle import Evidence, State
+from discovery.versions import LEVEL
 from tests.agent.jobs.fake_host import exited
 from tests.agent.jobs.fake_mesh import PATCH, RUN, START_MS
 from tests.agent.jobs.test_window_plan import entry
@@ -44,6 +46,64 @@ def test_window_starts_on_time_and_once(mesh):
     assert [mesh.row[key] for key in ("state", "window", "command")] == ["done", "night", "patch --security"]
     assert mesh.row["started_at_ms"] == START_MS + OPENS_S * 1000
     assert mesh.hosts[0].asked["services"] == (5000,)
+
+
+def run_other_version(host, **fields):
+    """Gives a host another version, whose scheduler isn't under test."""
+    host.set_record(level=LEVEL - 1, **fields)
+    host.errors["window"] = Refused("full", "disk full")
+
+
+@pytest.mark.parametrize(("other", "writer"), [(0, "b"), (2, "a")])
+def test_window_in_a_mixed_mesh_is_reported_once_before_another_version_can_start_it(mesh, other, writer):
+    run_other_version(mesh.hosts[other])
+    apply_spec(mesh)
+    run_until(mesh, OPENS_S - 1)
+    (report,) = JOBS.problems(mesh.row)
+    assert report.is_event
+    assert report.text.startswith(f"night: missed: {mesh.hosts[other].name} runs another version")
+    run_until(mesh, MISSED_S)
+    assert (mesh.window_writers, mesh.order_of("prepare")) == ([writer], "")
+
+
+def test_window_after_the_upgrade_runs_again(mesh):
+    run_other_version(mesh.hosts[2])
+    apply_spec(mesh)
+    run_until(mesh, MISSED_S)
+    mesh.hosts[2].set_record(level=LEVEL)
+    run_until(mesh, OPENS_AGAIN_S + 100)
+    assert mesh.order_of("upgrade") == "abc"
+
+
+def test_waiting_window_is_reported_when_an_upgrade_begins(mesh, host):
+    host.durations["work"] = OPENS_S + 60
+    mesh.play(RUN, seconds=5)
+    apply_spec(mesh)
+    run_until(mesh, OPENS_S + 5)
+    run_other_version(mesh.hosts[2])
+    mesh.run(5)
+    assert mesh.row["reason"].startswith("missed: c runs another version")
+
+
+@pytest.mark.parametrize(
+    "fields", [{"workstation": True}, {"kind": "console"}, {}], ids=["workstation", "console", "dead"]
+)
+def test_node_of_another_version_that_is_no_live_host_blocks_no_window(mesh, fields):
+    run_other_version(mesh.hosts[2], **fields)
+    if not fields:
+        mesh.complete(mesh.hosts[2].stop())
+    apply_spec(mesh)
+    run_until(mesh, CLOSES_S)
+    assert mesh.order_of("upgrade") == "ab"
+
+
+def test_running_window_finishes_although_an_upgrade_begins(mesh, host):
+    host.durations["upgrade"] = 30
+    apply_spec(mesh)
+    run_until(mesh, OPENS_S + 10)
+    run_other_version(host)
+    run_until(mesh, MISSED_S)
+    assert (mesh.order_of("upgrade"), mesh.row["state"], len(mesh.jobs)) == ("abc", "done", 1)
 
 
 def test_window_that_opened_before_its_entry_is_neither_run_nor_missed(mesh):

@@ -99,7 +99,6 @@ def test_window_leaves_out_and_names_hosts_and_takes_a_machine_once():
         record("drained", state=State.DRAINING),
         record("kept", maintenance="maintenance"),
         record("limited", limit=1),
-        record("old", level=3),
         record("second", host=A.host),
         record("console", kind="console"),
         record("desk", workstation=True),
@@ -112,7 +111,6 @@ def test_window_leaves_out_and_names_hosts_and_takes_a_machine_once():
         "kept": "in maintenance",
         "limited": "max_role operate",
         "off": "away",
-        "old": "older version",
     }
 
 
@@ -252,9 +250,6 @@ def test_missed_window_is_a_report_with_its_cause_and_no_trouble():
     (report,) = JobRow(data, 0.0).problems
     assert (report.is_event, report.rank, report.title) == (True, Rank.HEALTHY, "night, missed")
     assert report.text == "night: missed: job 7 is running; left out: a (drained), b (the window had closed)"
-    assert (
-        next_hosts(msgspec.structs.replace(job, wanted="running"), Progress(), START) == []
-    )  # as 0.4.0 reads it
 
 
 def test_failing_source_is_reported_by_the_first_window_and_again_after_it_has_worked():

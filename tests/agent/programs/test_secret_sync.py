@@ -27,7 +27,7 @@ class Host:
 
     def __init__(self, folder, identity):
         self.id = identity.id
-        self.record = Mock(kind="compute", max_role="admin", level=LEVEL, pub=identity.pub)
+        self.record = Mock(kind="compute", max_role="admin", level=LEVEL, is_host=True, pub=identity.pub)
         self.record.name = "web"
         self.link = SimpleNamespace(login=SimpleNamespace(node=self.id))
         self.store = SecretStore(folder, identity, holder=True)
@@ -82,7 +82,10 @@ def test_host_of_another_version_gets_no_value_after_a_removal(hosts, lock_out, 
     holder.sync.admin_changed(AdminState(secrets=STATE.secrets, lock_out=lock_out))
     asyncio.run(holder.sync.spread(SECRET.sha256))
     assert other.store.has(SECRET) == (code is None)
-    assert refusal_code(holder.sync.methods()["secret_values"], other.link, {"digests": [SECRET.sha256]}) == code
+    assert holder.sync.excluded_hosts() == (["web"] if code else [])
+    assert (
+        refusal_code(holder.sync.methods()["secret_values"], other.link, {"digests": [SECRET.sha256]}) == code
+    )
 
 
 def test_caller_that_is_no_live_member_gets_no_value(hosts):

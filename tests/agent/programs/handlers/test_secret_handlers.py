@@ -1,5 +1,6 @@
 """A host stores a secret or contact only if it is the signed value, and usable."""
 
+import asyncio
 from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
@@ -24,7 +25,7 @@ async def check_contact(args, url):
 
 
 async def add_contact(
-    folder, *, value=b"json://a.example", to=HOST, holder=True, contacts=0, **args
+    folder, *, value=b"json://a.example", to=HOST, holder=True, contacts=0, excluded=(), **args
 ):
     """Runs the steps of the op in a mesh whose other hosts are away, and whose spec sends an alert to `phone`."""
     store = SecretStore(folder, HOST, holder=holder)
@@ -33,7 +34,7 @@ async def add_contact(
         admin=SimpleNamespace(state=lambda: AdminState(contacts=dict.fromkeys(range(contacts)))),
         spec=SimpleNamespace(alert=[SimpleNamespace(name="down", to=["phone"])]),
     )
-    sync = SimpleNamespace(spread=AsyncMock(return_value=False))
+    sync = SimpleNamespace(spread=AsyncMock(return_value=False), excluded_hosts=lambda: excluded)
     handler = SecretHandlers(context, chains, sync, check_contact).handlers()["add_contact"]
     envelope = seal(value, to.pub)
     op = decode_op(
@@ -43,7 +44,9 @@ async def add_contact(
     )
     handler.check(op)
     await handler.prepare(op, envelope)
-    assert "only web-1 has it so far" in await handler.apply(op, "ops1")
+    note = await handler.apply(op, "ops1")
+    assert "only web-1 has it so far" in note
+    return note
 
 
 @pytest.mark.parametrize(
@@ -65,6 +68,10 @@ def test_contact_is_stored_only_after_every_check(tmp_path, case, code):
     folder = tmp_path / "secrets"
     assert refusal_code(lambda: add_contact(folder, **case)) == code
     assert folder.exists() == (code is None)
+
+
+def test_result_names_the_hosts_that_get_no_new_secrets(tmp_path):
+    assert "web-2 runs another version" in asyncio.run(add_contact(tmp_path / "secrets", excluded=["web-2"]))
 
 
 def test_contact_that_the_disk_refuses_is_refused(tmp_path):
