@@ -17,12 +17,11 @@ from typing import TYPE_CHECKING, NamedTuple
 from agent.core.lists.listing import UnreadSource
 from agent.host.disk_lines import DISK_KEYWORDS, DiskLines
 from agent.host.memory_kills import CONTAINER_MARKS, KillParser, MemoryKill
-from agent.process.event_log import without_controls
-from agent.process.host_text import host_text
 from agent.process.host_time import host_time_ms
 from agent.process.masking import Source, mask
 from agent.process.privileges import is_confined, needs_root
 from discovery.error_log import log_and_ignore
+from discovery.text import clean
 
 if TYPE_CHECKING:
     from agent.host.kernel_journal import KernelJournal
@@ -192,5 +191,5 @@ def _split_record(record: bytes, boot_ms: int) -> tuple[int, KernelLine] | None:
     if len(fields) < 3 or not all(field.isdigit() for field in fields[:3]):
         return None
     line = _ESCAPED.sub(lambda match: bytes([int(match[1], 16)]), rest.partition(b"\n")[0])
-    text = without_controls(host_text(line.replace(b"\n", b" ").replace(b"\t", b" ")))
+    text = clean(line.replace(b"\n", b" ").replace(b"\t", b" ").decode(errors="backslashreplace"))
     return int(fields[0]), KernelLine(boot_ms + (host_time_ms(fields[2], 10**6) or 0), text)

@@ -11,9 +11,9 @@ import msgspec
 
 from agent.core.api.logs import LogFilter, LogMessage, Position, SentLine
 from agent.mesh.network.call_params import LIMIT_MAX, checked_count
-from agent.process.host_text import host_text
 from agent.process.system.log_levels import LEVELS, has_min_level
 from discovery.errors import RemoteError
+from discovery.text import os_text
 
 LINES_DEFAULT = 2048
 ALL_LINES = 2**31 - 1
@@ -230,7 +230,7 @@ def escape_controls(text: str) -> str:
     That is: control and format characters, line separators and lone surrogates."""
     if text.isascii() and text.isprintable():
         return text
-    return "".join(map(_escape, host_text(text).replace("\t", "    ")))
+    return "".join(map(_escape, os_text(text).replace("\t", "    ")))
 
 
 def _escape(character: str) -> str:

@@ -20,11 +20,11 @@ from pathlib import Path
 from agent.host.services.containers.container_state import mapping
 from agent.images.reference import DOCKER_HUB, ImageReference, canonical_registry
 from agent.images.running import RunningImage
-from agent.process.host_text import host_text
 from agent.process.masking import remember_secret
 from agent.process.system.os_info import user_home
 from agent.process.system.textfiles import decode_text
 from discovery.error_log import log_and_ignore
+from discovery.text import os_text
 
 logger = logging.getLogger(__name__)
 
@@ -126,9 +126,9 @@ def _login_in(path: Path, uid: int, reference: ImageReference) -> Login | None:
     except (FileNotFoundError, NotADirectoryError):
         return None
     except OSError as error:
-        raise LoginUnreadable(f"{host_text(path)} can't be read: {error.strerror}") from None
+        raise LoginUnreadable(f"{os_text(path)} can't be read: {error.strerror}") from None
     except (ValueError, RecursionError):
-        raise LoginUnreadable(f"{host_text(path)} is not a valid login file") from None
+        raise LoginUnreadable(f"{os_text(path)} is not a valid login file") from None
 
 
 def _read_config(path: Path, uid: int) -> Mapping[str, object]:
@@ -136,7 +136,7 @@ def _read_config(path: Path, uid: int) -> Mapping[str, object]:
         status = os.fstat(file.fileno())
         # The file names a program to run as `uid`, so no other user may control it.
         if not stat.S_ISREG(status.st_mode) or status.st_uid not in (uid, 0):
-            raise LoginUnreadable(f"{host_text(path)} belongs to another user, or is not a regular file")
+            raise LoginUnreadable(f"{os_text(path)} belongs to another user, or is not a regular file")
         text = decode_text(file.read(FILE_MAX_BYTES), "replace")
     return mapping(json.loads(text.strip() or "{}"))
 
@@ -224,4 +224,4 @@ def _server_name(registry: str) -> str:
 
 
 def _text(document: Mapping[str, object], key: str) -> str:
-    return host_text(str(document.get(key) or ""))
+    return os_text(str(document.get(key) or ""))

@@ -11,7 +11,6 @@ from typing import NamedTuple, Protocol
 
 from agent.core.lists.patches import Package
 from agent.patches.package_state import Plan
-from agent.process.host_text import host_text
 from agent.process.system.descriptors import wait_readable
 
 UNATTENDED = {
@@ -113,7 +112,7 @@ def run(argv: Sequence[str], *, show: bool = False) -> ProgramResult:
         if show:
             sys.stdout.buffer.write(chunk)
             sys.stdout.buffer.flush()
-    return ProgramResult(process.returncode, host_text(b"".join(chunks)))
+    return ProgramResult(process.returncode, b"".join(chunks).decode(errors="backslashreplace"))
 
 
 def _read_chunks(process: subprocess.Popen[bytes]) -> Iterable[bytes]:

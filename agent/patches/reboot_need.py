@@ -12,7 +12,7 @@ from pathlib import Path
 from agent.host.services.process_table import age_ms, read_process
 from agent.patches.kernels import newer_kernel
 from agent.patches.manager import ManagerFailed, run
-from agent.process.host_text import host_text
+from discovery.text import os_text
 from discovery.wording import some_names
 
 FLAG_FILES = ("run/reboot-required", "var/run/reboot-required")
@@ -28,7 +28,9 @@ def find_reboot_reason(root: str) -> str:
     for name in FLAG_FILES:
         if (top / name).exists():
             with contextlib.suppress(OSError):
-                packages = dict.fromkeys(host_text((top / f"{name}.pkgs").read_bytes()).split())
+                packages = dict.fromkeys(
+                    (top / f"{name}.pkgs").read_bytes().decode(errors="backslashreplace").split()
+                )
                 if packages:
                     return f"/{name} names {some_names(packages, NAMES_MAX)}"
             return f"/{name} exists"
@@ -75,9 +77,9 @@ def _kernel_reason(root: Path) -> str | None:
     # A kernel that was there at the last boot and wasn't chosen won't be at the next.
     newer = newer_kernel(running, (name for name, path in files.items() if path.lstat().st_ctime > booted_s))
     if newer is not None:
-        return host_text(f"kernel {newer} is installed, {running} is running")
+        return os_text(f"kernel {newer} is installed, {running} is running")
     is_replaced = running in files and _is_another_build(files[running])
-    return host_text(f"kernel {running} was replaced since the boot") if is_replaced else None
+    return os_text(f"kernel {running} was replaced since the boot") if is_replaced else None
 
 
 def _is_another_build(image: Path) -> bool:

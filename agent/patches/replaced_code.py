@@ -17,8 +17,8 @@ from agent.host.services.process_table import Process, age_ms, read_text, scan_p
 from agent.patches.package_state import RELOAD_FAILED, StaleUnits
 from agent.patches.restart_rules import needrestart_exceptions, reasons_to_spare, serves_others
 from agent.process.event_log import wall_ms
-from agent.process.host_text import host_text
 from discovery.errors import QuarterdeckError
+from discovery.text import os_text
 
 PROC = Path("/proc")
 PACKAGE_FOLDERS = (b"/usr/", b"/lib/", b"/lib32/", b"/lib64/", b"/bin/", b"/sbin/", b"/opt/")
@@ -82,7 +82,7 @@ def loaded_files(process: Process) -> set[str]:
     if _is_guest(process):
         return set()
     paths = _CODE.findall(Path(f"{PROC}/{process.pid}/maps").read_bytes())
-    return {host_text(path) for path in (*paths, _script_of(process)) if path is not None}
+    return {os_text(path) for path in (*paths, _script_of(process)) if path is not None}
 
 
 def replaced_files(maps: bytes) -> list[bytes]:
@@ -156,5 +156,5 @@ def _serves_others(processes: Sequence[Process]) -> bool:
 def _read_link(path: str) -> str:
     """Returns the target of a symlink in /proc, or an empty string if it can't be read."""
     with contextlib.suppress(OSError):
-        return host_text(Path(path).readlink()).removesuffix(" (deleted)")
+        return os_text(Path(path).readlink()).removesuffix(" (deleted)")
     return ""

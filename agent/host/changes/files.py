@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Mapping
 import msgspec
 
 from agent.host.changes.change import ENABLED, Change
-from agent.process.host_text import host_text
+from discovery.text import os_text
 
 SINGLE_MAX = 20
 """Maximum number of changes in one folder that are listed individually."""
@@ -65,7 +65,7 @@ def compare_folder(
         yield Change(
             latest_ms,
             "file",
-            host_text(folder),
+            os_text(folder),
             f"{len(before)} files",
             f"{len(after)} files, {len(names)} changed",
         )
@@ -73,7 +73,7 @@ def compare_folder(
     for name in names:
         old = before.get(name)
         new = after.get(name)
-        kind, subject, prefix = _classify(host_text(folder), host_text(name))
+        kind, subject, prefix = _classify(os_text(folder), os_text(name))
         with_permissions = (
             old is None or new is None or (old.mode, old.uid, old.gid) != (new.mode, new.uid, new.gid)
         )

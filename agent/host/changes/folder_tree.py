@@ -20,11 +20,12 @@ from msgspec.structs import replace
 
 from agent.host.changes.change import Change
 from agent.host.changes.files import FileState, compare_folder, is_tracked
-from agent.process.host_text import decode_path, encode_path, host_text
 from agent.process.host_time import host_time_ms
 from agent.process.system.inotify import ATTRIBUTES, MASK, FileWatcher
 from agent.process.system.mounts import read_mounts
 from agent.process.system.path_calls import announce_path
+from agent.process.system.stored_paths import decode_path, encode_path
+from discovery.text import os_text
 
 logger = logging.getLogger(__name__)
 
@@ -111,7 +112,7 @@ class FolderTree:
         example_folders = {
             reason: folder for folder, reason in sorted(self._skip_reasons.copy().items(), reverse=True)
         }
-        return [f"{host_text(folder)}: {reason}" for reason, folder in example_folders.items()]
+        return [f"{os_text(folder)}: {reason}" for reason, folder in example_folders.items()]
 
     @property
     def missing_roots(self) -> list[str]:
@@ -409,7 +410,7 @@ def owner_name(uid: int, gid: int) -> str:
         user = pwd.getpwuid(uid).pw_name
     with contextlib.suppress(KeyError):
         group = grp.getgrgid(gid).gr_name
-    return host_text(f"{user}:{group}")
+    return os_text(f"{user}:{group}")
 
 
 def is_inside(path: str, folders: Collection[str]) -> bool:

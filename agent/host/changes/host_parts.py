@@ -9,13 +9,13 @@ import re
 import select
 from pathlib import Path
 
-from agent.process.host_text import host_text
 from agent.process.process_id import boot_id, stat_of
 from agent.process.system.addresses import CONTAINER_BRIDGES, TEMPORARY, flagged_addresses
 from agent.process.system.interfaces import AddressWatch, interface_addresses
 from agent.process.system.mounts import MOUNTS, MOUNTS_OF_INIT, NETWORK_KINDS, host_mounts, read_mounts
 from agent.process.system.os_info import uptime_ms
 from discovery.error_log import log_and_ignore
+from discovery.text import os_text
 
 logger = logging.getLogger(__name__)
 
@@ -48,11 +48,11 @@ def disks(table: Path = MOUNTS_OF_INIT) -> dict[str, str]:
         with log_and_ignore(logger, "reading the size of a disk", OSError, ValueError):
             sectors = int(Path(BLOCK, name, "size").read_text())
             if sectors:
-                descriptions[f"/dev/{host_text(name)}"] = f"{sectors * 512 / 1e9:.0f} GB"
+                descriptions[f"/dev/{os_text(name)}"] = f"{sectors * 512 / 1e9:.0f} GB"
     for mount_point, kind, device, *_ in read_mounts(table) or host_mounts(read_mounts()):
         is_disk = device.startswith("/dev/") and not device.startswith("/dev/loop")
         if (is_disk or kind in NETWORK_KINDS) and CONTAINER_MOUNTS.fullmatch(mount_point) is None:
-            descriptions[host_text(mount_point)] = host_text(device)
+            descriptions[os_text(mount_point)] = os_text(device)
     return descriptions
 
 

@@ -27,10 +27,10 @@ from agent.host.changes.package_lists import RPM_FORMAT, apk_packages, compare_p
 from agent.host.changes.package_logs import Parser, dpkg_changes, pacman_changes, without_last_package
 from agent.process.event_log import wall_ms
 from agent.process.home import write_private
-from agent.process.host_text import host_text
 from agent.process.system.inotify import FileWatcher
 from agent.process.system.os_info import host_name
 from discovery.error_log import log_and_ignore
+from discovery.text import os_text
 
 logger = logging.getLogger(__name__)
 
@@ -136,7 +136,7 @@ def _lines(data: bytes) -> Iterator[str]:
     """Yields the newline-terminated lines one by one, because a list of them would use too much memory."""
     for line in BytesIO(data):
         if line.endswith(b"\n"):
-            yield host_text(line[:-1])
+            yield line[:-1].decode(errors="backslashreplace")
 
 
 class LastState(msgspec.Struct):
@@ -271,7 +271,7 @@ class HostWatch:
 
     def private_folders(self) -> list[str]:
         """Returns the folders whose changes go unnoticed, because the agent may not list them."""
-        return sorted(map(host_text, self._tree.private_folders))
+        return sorted(map(os_text, self._tree.private_folders))
 
     def poll(self) -> ScanScope:
         """Returns the scope of the next scan: what may have changed since the previous call. Blocks briefly."""
@@ -400,7 +400,7 @@ class HostWatch:
 
     def _inventory_changes(self, last: LastState, now_ms: int, is_first: bool) -> Iterator[Change]:
         this_boot, up_ms = boot()
-        kernel = host_text(os.uname().release)
+        kernel = os_text(os.uname().release)
         if not is_same_boot(last.boot, this_boot):
             yield Change(now_ms - up_ms, "boot", host_name(), None, kernel)
         if last.kernel not in ("", kernel):
@@ -453,7 +453,7 @@ def _is_dpkg_running() -> bool:
 
 def _read_apk() -> dict[str, tuple[str, int]] | None:
     try:
-        return apk_packages(host_text(Path(APK).read_bytes()).split("\n"))
+        return apk_packages(Path(APK).read_bytes().decode(errors="backslashreplace").split("\n"))
     except OSError:
         return None
 
@@ -469,7 +469,7 @@ def _read_rpm() -> dict[str, tuple[str, int]] | None:
             stdin=subprocess.DEVNULL,
         )
         if result.returncode == 0:
-            return rpm_packages(host_text(result.stdout).split("\n"))
+            return rpm_packages(result.stdout.decode(errors="backslashreplace").split("\n"))
     return None
 
 

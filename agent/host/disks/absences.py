@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from agent.core.lists.disks import WANTED_BY_FSTAB
 from agent.host.disks.file_systems import THIN_POOL, ZFS, FileSystem
-from agent.process.host_text import host_text
+from discovery.text import os_text
 
 logger = logging.getLogger(__name__)
 
@@ -60,7 +60,7 @@ class HostState(NamedTuple):
 
 def cached_pools(cache: bytes) -> set[str]:
     """Returns the pool names in the contents of zpool.cache."""
-    return set(map(host_text, _CACHED_NAME.findall(cache)))
+    return set(map(os_text, _CACHED_NAME.findall(cache)))
 
 
 def current_records(
@@ -76,9 +76,9 @@ def current_records(
     """
     for file_system, has_problem in file_systems:
         seen = KnownMount(
-            host_text(file_system.path),
-            host_text(file_system.device),
-            host_text(file_system.kind),
+            os_text(file_system.path),
+            os_text(file_system.device),
+            os_text(file_system.kind),
             boot,
             had_problem=has_problem,
         )
@@ -86,13 +86,13 @@ def current_records(
             pool = replace(seen, is_pool=True, was_imported=True, is_cached=seen.device in cached)
             yield pool_key(file_system.kind, file_system.device), pool
         for mount in file_system.mounts:
-            path = host_text(mount.path)
+            path = os_text(mount.path)
             if path.startswith("/"):
                 yield path, replace(seen, mount=path, is_share=file_system.is_share)
 
 
 def pool_key(kind: str, device: str) -> str:
-    return host_text(f"{kind} {device}")
+    return os_text(f"{kind} {device}")
 
 
 def evaluate_absence(seen: KnownMount, host: HostState, now_ms: int) -> KnownMount | None:
@@ -149,7 +149,9 @@ def _mount_point_of(unit: str) -> str | None:
     if not unit.endswith(".mount"):
         return None
     path = unit.removesuffix(".mount").replace("-", "/").encode()
-    return "/" + host_text(re.sub(rb"\\x([0-9a-f]{2})", lambda match: bytes([int(match[1], 16)]), path))
+    return "/" + re.sub(rb"\\x([0-9a-f]{2})", lambda match: bytes([int(match[1], 16)]), path).decode(
+        errors="backslashreplace"
+    )
 
 
 def missing_reason(seen: KnownMount) -> str:

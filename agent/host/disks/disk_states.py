@@ -14,7 +14,7 @@ from agent.host.disks.block_devices import BlockState
 from agent.host.disks.file_systems import THIN_POOL, FileSystem
 from agent.host.disks.forecast import DAY_S, Trend
 from agent.host.disks.space import Shortage, Space, round_up, shortage
-from agent.process.host_text import host_text
+from discovery.text import os_text
 from discovery.wording import counted, span_text
 
 logger = logging.getLogger(__name__)
@@ -127,7 +127,7 @@ def _record_state(history: DiskHistory, path: str, state: str, now_ms: int) -> N
     """Stores the state of the file system at `path` in `history`, with the time at which that state began."""
     # The start time is also reset if it is unset, or in the future because the clock was set back.
     if state != history.state or not 0 < history.since_ms <= now_ms:
-        logger.debug("%s: state %s -> %s", host_text(path), history.state, state)
+        logger.debug("%s: state %s -> %s", os_text(path), history.state, state)
         history.state = state
         history.since_ms = now_ms
 
@@ -169,9 +169,9 @@ def _build_row(sample: DiskSample, state: str, reason: str, full_in_s: float | N
     file_system = sample.file_system
     space = sample.space
     return ListedDisk(
-        mount=host_text(file_system.path),
-        device=host_text(file_system.device),
-        fstype=host_text(file_system.kind),
+        mount=os_text(file_system.path),
+        device=os_text(file_system.device),
+        fstype=os_text(file_system.kind),
         size_bytes=None if space is None else space.size_bytes,
         free_bytes=None if space is None else space.free_bytes,
         used=_round_fraction(space.used if space else None),

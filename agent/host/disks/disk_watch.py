@@ -34,7 +34,6 @@ from agent.host.disks.space_probes import ProbeResult, SpaceProbes, Unknown
 from agent.host.disks.thin_pools import active_thin_pools
 from agent.host.sysfs import is_own_device
 from agent.process.event_log import wall_ms
-from agent.process.host_text import host_text
 from agent.process.process_id import boot_id
 from agent.process.system.mounts import read_table
 from agent.process.system.path_calls import call_on_path
@@ -42,6 +41,7 @@ from agent.process.tasks import Tasks
 from agent.process.ticker import tick
 from discovery.errors import Refused
 from discovery.member import MOUNT_MAX_BYTES
+from discovery.text import os_text
 
 logger = logging.getLogger(__name__)
 
@@ -194,12 +194,12 @@ class DiskWatch:
         read_only = {each.path for each, _ in results if view.is_read_only(each)}
         # An unplugged disk stays in the mount table, but counts as absent.
         unplugged_paths = {mount.path for each in unplugged for mount in each.mounts}
-        present = set(map(host_text, view.mount_points - unplugged_paths))
+        present = set(map(os_text, view.mount_points - unplugged_paths))
         await self._refresh_fstab(read_only, present)
 
         histories, evaluated = self._evaluate(results, read_only)
         # The mount points that fstab requires; None if fstab hasn't been read.
-        required = None if self._fstab.value is None else set(map(host_text, self._fstab.value.always))
+        required = None if self._fstab.value is None else set(map(os_text, self._fstab.value.always))
         problem_flags = [(each, disk is not None and disk.row.state != OK) for each, disk in evaluated]
         await self._missing.update(problem_flags, present, pools, required)
         self._publish(histories, evaluated)
@@ -274,11 +274,11 @@ class DiskWatch:
         now_ms = wall_ms()
 
         for file_system, result in results:
-            key = host_text(f"{file_system.device} {file_system.path}")
+            key = os_text(f"{file_system.device} {file_system.path}")
             history = histories[key] = self._histories.get(key) or DiskHistory()
             reading = previous_readings.get(key)
             if reading is None:
-                reading = Reading[Disk | None](host_text(file_system.path), None)
+                reading = Reading[Disk | None](os_text(file_system.path), None)
             self._readings[key] = reading
             if not isinstance(result, Unknown):
                 space = result if isinstance(result, Space) else None
@@ -303,7 +303,7 @@ class DiskWatch:
         rows = [disk]
         if disk.row.state == OK:
             for mount in file_system.mounts[1:]:
-                path = host_text(mount.path)
+                path = os_text(mount.path)
                 if self._missing.has_recently_returned(path):
                     rows.append(disk._replace(row=replace(disk.row, mount=path)))
         return rows

@@ -7,8 +7,8 @@ from collections.abc import Iterable, Sequence
 from fnmatch import fnmatchcase
 from typing import NamedTuple
 
-from agent.process.host_text import host_text
 from agent.process.system.mounts import NETWORK_KINDS, Mount, host_mounts
+from discovery.text import os_text
 
 ZFS = "zfs"
 THIN_POOL = "lvm-thin"
@@ -137,7 +137,7 @@ def _group_by_storage(mounts: Sequence[Mount]) -> dict[tuple[str, str], list[Mou
 def is_ignored(ignored: Iterable[str], *names: str) -> bool:
     """Returns True if a pattern of `ignore_disks` matches a folder or a device."""
     patterns = (pattern.rstrip("/") or "/" for pattern in ignored)
-    shown = [host_text(name) for name in names]
+    shown = [os_text(name) for name in names]
     return any(name == pattern or fnmatchcase(name, pattern) for pattern in patterns for name in shown)
 
 

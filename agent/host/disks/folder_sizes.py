@@ -21,8 +21,8 @@ from msgspec.structs import replace
 from agent.core.lists.disks import DELETED, FILE, FOLDER, ListedEntry
 from agent.host.disks.file_systems import storage_key
 from agent.host.disks.walk_request import Sizes, SizesRequest
-from agent.process.host_text import host_text
 from agent.process.system.mounts import Mount, read_mounts, visible_mounts
+from discovery.text import os_text
 
 BLOCK_BYTES = 512
 TURN_ENTRIES = 200
@@ -76,7 +76,7 @@ def _select_rows(largest_first: list[ListedEntry], limit: int) -> list[ListedEnt
 
 
 def _entry(path: str, size: int, kind: str, held_by: str | None = None) -> ListedEntry:
-    return ListedEntry(path=host_text(path), size_bytes=size, kind=kind, held_by=held_by)
+    return ListedEntry(path=os_text(path), size_bytes=size, kind=kind, held_by=held_by)
 
 
 class _Walk:
@@ -191,7 +191,7 @@ class _Walk:
                 if sizes[largest_child] < DOMINANT_FRACTION * sizes[folder]:
                     break
                 mostly = largest_child
-            inner = host_text(mostly) if mostly != folder else None
+            inner = os_text(mostly) if mostly != folder else None
             yield replace(
                 _entry(folder, sizes[folder], FOLDER),
                 files=self._counts[folder],
@@ -253,7 +253,7 @@ def _deleted_files(top: str, numbers: set[str], deadline: float) -> Iterator[Lis
             status = link.stat()
             if status.st_blocks and not status.st_nlink and (status.st_dev, status.st_ino) not in seen:
                 seen.add((status.st_dev, status.st_ino))
-                holder = f"{host_text((process / 'comm').read_bytes()).strip()} (pid {process.name})"
+                holder = f"{(process / 'comm').read_bytes().decode(errors='backslashreplace').strip()} (pid {process.name})"
                 yield _entry(
                     path.removesuffix(_DELETED), BLOCK_BYTES * status.st_blocks, DELETED, held_by=holder
                 )

@@ -12,7 +12,7 @@ from agent.host.disks.fstab import read_fstab
 from agent.host.hardware import logged_errors
 from agent.host.hardware.block_disks import BlockDisk, DiskUses, block_disks, disk_name
 from agent.host.hardware.readings import Device, Drive, Hardware, HardwareRequest, LoggedErrors
-from agent.process.host_text import host_text
+from discovery.text import os_text
 from discovery.wording import some_names
 
 
@@ -65,7 +65,7 @@ def _report_errors(
         devices.append(device)
     updated = logged_errors.apply_errors(device, errors, now_ms)
     if contents:
-        names = host_text(some_names(sorted(contents), 3))
+        names = os_text(some_names(sorted(contents), 3))
         updated = replace(updated, reason=f"{updated.reason}; it holds {names}")
     devices[devices.index(device)] = updated
 

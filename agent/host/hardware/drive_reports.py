@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from agent.host.hardware.readings import DAY_MS, Count, Device, Drive, HealthState
 from agent.host.temperature import PLAUSIBLE_C
-from agent.process.host_text import host_json
+from agent.process.host_json import host_json
 from discovery.wording import span_text
 
 TEXT_CHARS = 160

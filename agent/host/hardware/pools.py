@@ -18,8 +18,8 @@ from agent.host.hardware.members import Member, MemberCounts
 from agent.host.hardware.programs import run_tool
 from agent.host.hardware.readings import STOPPED, Device, HealthState, lost_members
 from agent.host.sysfs import are_devices_hidden, is_own_device, read_sysfs, sorted_glob
-from agent.process.host_text import host_text
 from agent.process.privileges import GRANTS_PAGE
+from discovery.text import os_text
 from discovery.wording import some_names
 
 BAD_STATES = ("DEGRADED", "FAULTED", "OFFLINE", "UNAVAIL", "REMOVED", "SUSPENDED")
@@ -34,7 +34,7 @@ _NO_ZFS = re.compile("no pools available|modules (are not|cannot be)|/dev/zfs an
 
 def read_zfs_pools(root: Path, counts: MemberCounts) -> list[Device]:
     """Returns the health of each ZFS pool. Falls back to the pool states in /proc if `zpool status` fails."""
-    in_kernel = {host_text(name): state for name, state in zfs_states(root).items()}
+    in_kernel = {os_text(name): state for name, state in zfs_states(root).items()}
     if is_own_device(root, "zfs") and not os.access(root / "dev/zfs", os.R_OK | os.W_OK):
         return [replace(pool, is_denied=True) for pool in _from_kernel_states(in_kernel, NO_ZFS_DEVICE)]
     try:
@@ -60,11 +60,11 @@ def _run_zpool_status(root: Path, counts: MemberCounts, *, has_pools: bool) -> l
         raise Unreadable("zpool is not on the agent's PATH")
 
     output = run_tool("zpool", "status", "-p")
-    pools = list(parse_zpool_status(host_text(output.text), counts, root))
+    pools = list(parse_zpool_status(output.text.decode(errors="backslashreplace"), counts, root))
     if pools:
         return pools
 
-    message = host_text(output.errors or output.text).strip()
+    message = (output.errors or output.text).decode(errors="backslashreplace").strip()
     is_silent_success = not output.status and not message
     if not has_pools and (is_silent_success or _NO_ZFS.search(message)):
         return []
@@ -188,7 +188,7 @@ def _with_mount_point(pool: Device, root: Path, folder: Path) -> Device:
     mounts = btrfs_mounts(root, folder)
     if not mounts:
         return pool
-    mount_point = host_text(mounts[0].path)
+    mount_point = os_text(mounts[0].path)
     return replace(
         pool,
         reason=f"{pool.reason}; mounted at {mount_point}",

@@ -20,7 +20,7 @@ from agent.host.hardware.readings import WEEK_MS, Count, Device, Hardware, Hardw
 from agent.host.hardware.volume_groups import read_volume_groups
 from agent.host.sysfs import read_sysfs, sorted_glob
 from agent.host.temperature import read_celsius
-from agent.process.host_text import host_text
+from discovery.text import os_text
 
 TIMEOUT_S = 25.0
 UNCONNECTED_C = (127.0, 127.5, 128.0)
@@ -118,8 +118,8 @@ def read_host(request: HardwareRequest) -> Hardware:
             future.result() if future in done else [Device(kind, name, "unknown", "no response in time")]
         )
         for device in results:
-            reason = device.reason and host_text(device.reason)
-            others.append(replace(device, at_ms=now_ms, name=host_text(device.name), reason=reason))
+            reason = device.reason and os_text(device.reason)
+            others.append(replace(device, at_ms=now_ms, name=os_text(device.name), reason=reason))
 
     retained_counts = _retained_counts(request, others, now_ms)
     past = replace(request.past, counts=retained_counts | counts.counts, arrays=arrays.copy())

@@ -15,7 +15,6 @@ from agent.host.hardware.drive_reports import Unreadable
 from agent.host.hardware.programs import run_tool
 from agent.host.hardware.readings import Device, lost_members
 from agent.host.sysfs import is_own_device, read_sysfs, sorted_glob
-from agent.process.host_text import host_text
 from agent.process.privileges import needs_root
 from discovery.wording import counted, some_names
 
@@ -120,4 +119,4 @@ def _status() -> str | None:
         output = run_tool(*DM_STATUS)
     except Unreadable:
         return None
-    return None if output.status else host_text(output.text)
+    return None if output.status else output.text.decode(errors="backslashreplace")

@@ -6,7 +6,6 @@ import re
 from pathlib import Path
 
 from agent.host.services.service import parse_cgroup
-from agent.process.host_text import host_text
 from agent.process.machine import machine
 
 _CONTAINER_ID = re.compile(r"(?<![0-9a-f])[0-9a-f]{64}(?![0-9a-f])")
@@ -45,6 +44,6 @@ def find_container_ids(cgroup: str, mountinfo: str) -> frozenset[str]:
 
 def _read_proc_self(name: str) -> str:
     try:
-        return host_text(Path("/proc/self", name).read_bytes())
+        return Path("/proc/self", name).read_bytes().decode(errors="backslashreplace")
     except OSError:
         return ""

@@ -17,9 +17,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from agent.host.services.service import guest_cgroup, parse_cgroup
-from agent.process.host_text import host_text
 from agent.process.machine import machine
 from agent.process.masking import Masked, Source, mask
+from discovery.text import os_text
 
 SAMPLE_INTERVAL_S = 0.25
 BASELINE_MIN_AGE_S = 0.2
@@ -167,7 +167,7 @@ def read_text(path: str) -> str:
     """Reads a small /proc file with a single read(2), for speed: a process scan reads thousands of files."""
     fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
-        return host_text(os.read(fd, 1 << 14))
+        return os.read(fd, 1 << 14).decode(errors="backslashreplace")
     finally:
         os.close(fd)
 
@@ -202,7 +202,7 @@ def command_matches(pid: int, pattern: re.Pattern[str]) -> bool:
 def _read_command(pid: int) -> str:
     try:
         cmdline = Path(f"/proc/{pid}/cmdline").read_bytes()
-        command = host_text(cmdline.rstrip(b"\0").replace(b"\0", b" ")).strip()
+        command = cmdline.rstrip(b"\0").replace(b"\0", b" ").decode(errors="backslashreplace").strip()
         return command or f"[{read_text(f'/proc/{pid}/comm').strip()}]"
     except OSError:
         return ""
@@ -211,7 +211,7 @@ def _read_command(pid: int) -> str:
 @functools.lru_cache(maxsize=256)
 def user_of(uid: int) -> str:
     try:
-        return host_text(pwd.getpwuid(uid).pw_name)
+        return os_text(pwd.getpwuid(uid).pw_name)
     except KeyError:
         return str(uid)
 

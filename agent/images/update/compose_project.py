@@ -25,7 +25,7 @@ from agent.images.update.engines import (
 from agent.images.update.file_owner import compose_user
 from agent.images.update.inventory import FoundService, final_name
 from agent.images.update.plan import ComposeFiles, UpdateError
-from agent.process.host_text import host_json
+from agent.process.host_json import host_json
 from discovery.wording import some_names
 
 logger = logging.getLogger(__name__)

@@ -15,7 +15,6 @@ from agent.host.services.containers.container_state import error_cause, mapping
 from agent.host.services.containers.container_units import running_engines
 from agent.images.running import RunningImage, inspect_image
 from agent.images.update.plan import UpdateError
-from agent.process.host_text import host_text
 from agent.process.system.os_info import user_home
 from discovery.error_log import log_and_ignore
 from discovery.errors import Refused, Unreachable
@@ -136,7 +135,7 @@ def run_tool(
     except OSError as error:
         raise UpdateError(f"{argv[0]} can't be started: {error.strerror}") from None
     if done.returncode != 0:
-        lines = host_text(done.stderr).strip().splitlines()
+        lines = done.stderr.decode(errors="backslashreplace").strip().splitlines()
         # systemctl and docker end with a hint on where to read more.
         causes = [line for line in lines if line and not line.startswith(("See ", "Run '"))]
         cause = error_cause(causes[-1]) if causes else f"exit {done.returncode}"

@@ -15,8 +15,8 @@ from pathlib import Path
 
 from agent.images.update.compose_references import Reference, read_references
 from agent.images.update.plan import ComposeFiles, UpdateError
-from agent.process.host_text import host_text
 from discovery.error_log import log_and_ignore
+from discovery.text import os_text
 
 logger = logging.getLogger(__name__)
 
@@ -71,18 +71,18 @@ def _require_trusted(entries: _Entries, target: Path, engine: os.stat_result) ->
             continue
         is_group_writable = status.st_mode & stat.S_IWGRP and not _is_trusted_group(status.st_gid, engine)
         if is_group_writable or status.st_mode & stat.S_IWOTH:
-            raise UpdateError(f"other users can change {host_text(path)}; run `chmod go-w` on it")
+            raise UpdateError(f"other users can change {os_text(path)}; run `chmod go-w` on it")
 
 
 def _require_trusted_owner(path: Path, uid: int, engine: os.stat_result) -> None:
     try:
         account = pwd.getpwuid(uid)
     except KeyError:
-        raise UpdateError(f"{host_text(path)} belongs to uid {uid}, which has no account") from None
+        raise UpdateError(f"{os_text(path)} belongs to uid {uid}, which has no account") from None
     if not _has_access(account, engine, os.W_OK):
-        name = host_text(account.pw_name)
+        name = os_text(account.pw_name)
         raise UpdateError(
-            f"{host_text(path)} belongs to {name}, who may not use Docker; add {name} to the group docker, "
+            f"{os_text(path)} belongs to {name}, who may not use Docker; add {name} to the group docker, "
             "or make root the owner of the files and their folders"
         )
 

@@ -14,9 +14,9 @@ import msgspec
 from agent.images.update.plan import PLAN_FILE, REQUEST_FILE, UpdateError, UpdatePlan, UpdateRequest
 from agent.images.update.planner import Planner
 from agent.images.update.switch import confirm_images, switch_images
-from agent.process.host_text import error_text
 from agent.process.system.small_files import write_file
 from discovery.errors import Refused, Unreachable
+from discovery.text import error_text
 
 _EXPECTED_ERRORS = (UpdateError, Refused, Unreachable, OSError)
 

@@ -17,7 +17,6 @@ from agent.images.update.differences import is_anonymous_volume, variables_of
 from agent.images.update.engines import RESTART_TIMEOUT_S, config_of, items, run_tool
 from agent.images.update.inventory import FoundService
 from agent.images.update.plan import UpdateError
-from agent.process.host_text import host_text
 from discovery.error_log import log_and_ignore
 from discovery.wording import some_names
 
@@ -109,7 +108,7 @@ def _file_variables(argv: Sequence[str]) -> dict[str, str]:
     variables: dict[str, str] = {}
     for path in (value for option, value in options if option == "--env-file"):
         try:
-            text = host_text(Path(path).read_bytes())
+            text = Path(path).read_bytes().decode(errors="backslashreplace")
         except OSError as error:
             raise UpdateError(f"its file {path} can't be read: {error.strerror}") from None
         variables.update(re.findall(r"^[ \t]*([\w.-]+)=(.*?)\r?$", text, re.MULTILINE))
@@ -118,4 +117,6 @@ def _file_variables(argv: Sequence[str]) -> dict[str, str]:
 
 def _systemctl(verb: str, *arguments: str) -> str:
     manager = [] if os.geteuid() == 0 else ["--user"]
-    return host_text(run_tool(["systemctl", verb, *manager, *arguments], timeout_s=RESTART_TIMEOUT_S))
+    return run_tool(["systemctl", verb, *manager, *arguments], timeout_s=RESTART_TIMEOUT_S).decode(
+        errors="backslashreplace"
+    )

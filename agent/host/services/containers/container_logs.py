@@ -6,12 +6,11 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 
 from agent.core.api.logs import SentLine
-from agent.host.log_query import escape_controls
 from agent.host.services.containers.container_inspection import Container
 from agent.host.services.containers.container_state import mapping, parse_time_ms
-from agent.process.host_text import host_text
 from agent.process.masking import Source, mask
 from discovery.errors import Refused
+from discovery.text import clean
 
 RESTART_CHECK_S = 2.0
 """Interval of polling for a restart, while the log of an exited container is followed."""
@@ -56,8 +55,8 @@ async def read_container_log(
 
 def parse_log_line(raw: bytes) -> SentLine:
     """Splits a line of a container's log into its leading timestamp and its text."""
-    stamp, space, text = host_text(raw).rstrip("\r").partition(" ")
+    stamp, space, text = raw.decode(errors="backslashreplace").rstrip("\r").partition(" ")
     at_ms = parse_time_ms(stamp) if space or stamp else None
     if at_ms is None:
         text = f"{stamp}{space}{text}"
-    return {"at_ms": at_ms, "line": mask(Source.CONTAINER_LOG, escape_controls(text))}
+    return {"at_ms": at_ms, "line": mask(Source.CONTAINER_LOG, clean(text, escape=True))}

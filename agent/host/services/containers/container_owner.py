@@ -14,7 +14,6 @@ from pathlib import Path, PurePath
 from agent.host.services.containers.container_inspection import Container
 from agent.host.services.containers.container_units import bus_of
 from agent.host.services.systemd.systemd_dbus import SystemdConnection, UnitRow, open_systemd
-from agent.process.host_text import host_text
 from agent.process.system.path_calls import call_on_path
 from discovery.errors import Refused, Unreachable
 
@@ -94,7 +93,7 @@ async def _read_argv(pid: int) -> list[str]:
         content = await call_on_path(str(path), path.read_bytes)
     except OSError:
         return []
-    return host_text(content).rstrip("\0").split("\0")
+    return content.decode(errors="backslashreplace").rstrip("\0").split("\0")
 
 
 def command_runs(argv: Sequence[str], container: Container) -> bool:

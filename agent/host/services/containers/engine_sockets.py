@@ -14,12 +14,12 @@ from typing import NamedTuple
 from agent.core.lists.listing import UnreadSource
 from agent.host.services.process_table import user_of
 from agent.host.services.systemd.systemd_dbus import USER_FOLDERS, runtime_folder
-from agent.process.host_text import host_text
 from agent.process.machine import machine
 from agent.process.masking import Source, mask
 from agent.process.privileges import GRANTS_PAGE, group_grant, is_confined, is_container_agent
 from agent.process.system.os_info import user_home
 from discovery.error_log import log_and_ignore
+from discovery.text import os_text
 from discovery.wording import some_names
 
 logger = logging.getLogger(__name__)
@@ -136,10 +136,10 @@ def other_users_note(uids: Iterable[int]) -> str:
 
 def access_denied_message(socket: Path) -> str:
     """Returns the error message, with a fix, for an engine socket that the agent's user may not open."""
-    problem = f"{host_text(socket)} {_DENIED}, so its containers are not shown"
+    problem = f"{os_text(socket)} {_DENIED}, so its containers are not shown"
     try:
         status = socket.stat()
-        group = host_text(grp.getgrgid(status.st_gid).gr_name)
+        group = os_text(grp.getgrgid(status.st_gid).gr_name)
         group_grants_access = status.st_gid != 0 and status.st_mode & 0o060 == 0o060
     except (OSError, KeyError):
         group_grants_access = False
@@ -174,7 +174,7 @@ def _configured_socket(docker_host: str) -> EngineSockets:
     except OSError as error:
         reason = (error.strerror or "it can't be read").lower()
     if is_confined():  # This agent was given the socket as its grant.
-        note = f"{host_text(path)} {_DENIED} ({reason}); check the proxy or mount that DOCKER_HOST names"
+        note = f"{os_text(path)} {_DENIED} ({reason}); check the proxy or mount that DOCKER_HOST names"
         return EngineSockets([], [f"{engine_name(path)}: {note}"])
     return EngineSockets(
         [],

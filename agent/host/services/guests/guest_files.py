@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import Generic, TypeVar
 
 from agent.host.services.process_table import read_text
-from agent.process.host_text import host_text
 
 T = TypeVar("T")
 FILE_MAX_BYTES = 1 << 20
@@ -38,7 +37,7 @@ def read_tail(path: str | Path, max_bytes: int = FILE_MAX_BYTES) -> str:
     """Returns the last `max_bytes` of a text file, without a byte order mark."""
     with open(path, "rb") as file:  # noqa: PTH123
         file.seek(max(0, os.fstat(file.fileno()).st_size - max_bytes))
-        return host_text(file.read(max_bytes)).removeprefix("\ufeff")
+        return file.read(max_bytes).decode(errors="backslashreplace").removeprefix("\ufeff")
 
 
 class ParsedFiles(Generic[T]):

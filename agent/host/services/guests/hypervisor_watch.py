@@ -20,11 +20,11 @@ from agent.host.services.guests.hypervisors import HypervisorKind
 from agent.host.services.service import Service, mark_stale
 from agent.host.services.systemd.systemd_dbus import MANAGER, ROOT, find_bus, open_systemd
 from agent.process.event_log import wall_ms
-from agent.process.host_text import host_text
 from agent.process.masking import Source, mask
 from agent.process.privileges import group_grant, needs_root
 from agent.process.system.path_calls import PathHangs, call_on_path
 from discovery.errors import Refused, Unreachable
+from discovery.text import os_text
 
 logger = logging.getLogger(__name__)
 
@@ -79,7 +79,7 @@ class HypervisorWatch:
         except PathHangs as error:
             raise Unreachable(f"{engine}: {error}") from error
         except OSError as error:
-            path = host_text(str(error.filename or self._folder))
+            path = os_text(str(error.filename or self._folder))
             raise Unreachable(f"{engine}: can't read {path}: {error.strerror}") from error
 
         guests = [guest for guest in listed if not guest.moved_to]

@@ -14,8 +14,8 @@ import msgspec
 from agent.host.services.guests.guest import MAYBE_REQUESTED, Guest, GuestState, GuestType, Stop
 from agent.host.services.guests.guest_files import ParsedFiles, list_folder, process_started_s
 from agent.host.services.service import signal_text
-from agent.process.host_text import host_text
 from discovery.errors import Unreachable
+from discovery.text import os_text
 
 DRIVERS: dict[GuestType, str] = {"vm": "qemu", "container": "lxc"}
 DAEMONS = ("libvirtd", "virtqemud")
@@ -93,7 +93,7 @@ class Libvirt:
 
     def _read_guest(self, name: str, guest_type: GuestType, *, autostart: bool) -> Guest:
         guest = Guest(
-            id=host_text(name), name=host_text(name), type=guest_type, state="stopped", autostart=autostart
+            id=os_text(name), name=os_text(name), type=guest_type, state="stopped", autostart=autostart
         )
         status = self._statuses.get(f"{self._root}/run/libvirt/{DRIVERS[guest_type]}/{name}.xml")
         # While libvirt's daemon is stopped, a status file outlives its process.

@@ -19,7 +19,7 @@ from agent.host.services.guests.guest_files import (
 from agent.host.services.guests.lxc_stop_requests import PAYLOAD_PREFIX, StopRequests
 from agent.host.services.process_table import Process, read_text, scan_processes
 from agent.process.event_log import wall_ms
-from agent.process.host_text import host_text
+from discovery.text import os_text
 
 DEFAULT_PATH = "/var/lib/lxc"
 INIT_SEARCHES_MAX = 5
@@ -154,8 +154,8 @@ class Lxc:
         name = folder.rpartition("/")[2]
         unit = f"lxc@{name}.service"
         guest = Guest(
-            id=host_text(name),
-            name=host_text(name),
+            id=os_text(name),
+            name=os_text(name),
             type="container",
             state="stopped",
             autostart=config.autostart or unit in self._enabled_units,

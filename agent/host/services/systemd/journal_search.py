@@ -8,7 +8,7 @@ import re
 from collections.abc import AsyncGenerator
 
 from agent.host.services.systemd.journalctl import JournalLine, parse_entry, read_entries
-from agent.process.host_text import host_json
+from agent.process.host_json import host_json
 from agent.process.machine import machine
 from discovery.error_log import log_and_ignore
 from discovery.errors import Refused

@@ -13,10 +13,10 @@ from pathlib import Path
 from typing import NamedTuple
 
 from agent.core.api.logs import Position, SentLine
-from agent.host.log_query import LogQuery, escape_controls, next_position, split_position
+from agent.host.log_query import LogQuery, next_position, split_position
 from agent.host.services.service import ABRUPT_KILL_REASONS, START_FAILED
 from agent.host.sysfs import sorted_glob
-from agent.process.host_text import host_json, host_text
+from agent.process.host_json import host_json
 from agent.process.host_time import host_time_ms
 from agent.process.masking import Masked, Source, mask
 from agent.process.privileges import agent_user, group_grant
@@ -25,6 +25,7 @@ from agent.process.system.cause_line import LINES_READ, cause_line, looks_like_e
 from agent.process.system.path_calls import call_on_path
 from discovery.error_log import log_and_ignore
 from discovery.errors import Refused
+from discovery.text import clean
 
 logger = logging.getLogger(__name__)
 
@@ -102,7 +103,7 @@ async def read_host_journal(query: LogQuery) -> AsyncGenerator[SentLine, None]:
     """Yields the matching journal lines of all system services, each prefixed with the program that logged it."""
     async with contextlib.aclosing(read_journal("*.service", query, own=False)) as lines:
         async for line in lines:
-            text = f"{escape_controls(line.by)}: {line.line}" if line.by else line.line
+            text = f"{clean(line.by, escape=True)}: {line.line}" if line.by else line.line
             sent: SentLine = {"at_ms": line.at_ms, "line": mask(Source.UNIT_LOG, text)}
             yield sent if query.from_line is None else {**sent, "number": line.number}
 
@@ -228,7 +229,7 @@ async def read_entries(fields: Iterable[str], options: Iterable[str]) -> AsyncGe
             yield raw
         if has_entries:
             return
-        message = host_text(await errors.read()).strip()
+        message = (await errors.read()).decode(errors="backslashreplace").strip()
         if message:
             first_line = mask(Source.HOST_COMMAND, message.splitlines()[0], max_chars=200)
             raise Refused(
@@ -291,13 +292,13 @@ def parse_entry(raw: bytes) -> list[JournalLine]:
 
 def _field_text(value: object) -> str | None:
     if isinstance(value, list):  # journalctl's form for bytes that are not valid text
-        return host_text(bytes(b & 255 for b in value if isinstance(b, int)))
+        return bytes(b & 255 for b in value if isinstance(b, int)).decode(errors="backslashreplace")
     return value if isinstance(value, str) else None
 
 
 def _log_text(line: str) -> Masked:
     """Returns a line of a message escaped, masked and truncated."""
-    text = escape_controls(line)
+    text = clean(line, escape=True)
     return mask(Source.UNIT_LOG, text[:LINE_MAX_CHARS], is_truncated=len(text) > LINE_MAX_CHARS)
 
 

@@ -10,7 +10,7 @@ from typing import NamedTuple
 from agent.host.services.systemd.journalctl import read_entries
 from agent.host.services.systemd.run_history import NOT_STARTED, Run
 from agent.host.services.systemd.systemd_dbus import Bus
-from agent.process.host_text import host_json
+from agent.process.host_json import host_json
 from agent.process.host_time import host_time_ms
 
 # Message ids of systemd's catalog.

@@ -24,12 +24,12 @@ from agent.host.services.systemd.journalctl import (
 )
 from agent.host.services.systemd.systemd_dbus import Bus, SystemdConnection, runtime_folder
 from agent.process.event_log import wall_ms
-from agent.process.host_text import host_text
 from agent.process.system.cause_line import LINES_READ
 from agent.process.system.path_calls import call_on_path
 from agent.spec.unit_names import SUFFIX
 from discovery.error_log import log_and_ignore
 from discovery.errors import Refused
+from discovery.text import os_text
 
 logger = logging.getLogger(__name__)
 
@@ -106,7 +106,7 @@ def recent_starts(bus: Bus) -> list[tuple[str, int]]:
     starts = []
     with contextlib.suppress(OSError), os.scandir(folder) as links:
         for link in links:
-            kind, _, name = host_text(link.name).partition(":")
+            kind, _, name = os_text(link.name).partition(":")
             if kind == "invocation" and name.endswith(SUFFIX):
                 with contextlib.suppress(FileNotFoundError):
                     started_ms = link.stat(follow_symlinks=False).st_mtime_ns // 1_000_000

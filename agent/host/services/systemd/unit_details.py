@@ -14,11 +14,11 @@ from typing import Any, NamedTuple
 from agent.host.services.service import unit_reason
 from agent.host.services.systemd.systemd_dbus import SystemdConnection
 from agent.host.services.timer_jobs import TimerJob
-from agent.process.host_text import host_text
 from agent.process.system.path_calls import call_on_path
 from agent.spec.unit_names import SUFFIX
 from discovery.error_log import log_and_ignore
 from discovery.errors import Refused
+from discovery.text import os_text
 
 logger = logging.getLogger(__name__)
 
@@ -141,7 +141,7 @@ async def find_output(manager: SystemdConnection, name: str) -> UnitOutput:
         return UnitOutput(namespace)
     file = "the file that StandardOutput= in its unit names"
     with log_and_ignore(logger, "finding a unit's output file", OSError):
-        file = host_text(Path(f"/proc/{pid}/fd/1").readlink())
+        file = os_text(Path(f"/proc/{pid}/fd/1").readlink())
     return UnitOutput(namespace, f"… {name} writes its output to {file}, not to the journal")
 
 

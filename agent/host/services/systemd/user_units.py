@@ -18,9 +18,9 @@ from agent.host.services.service import USER_SEPARATOR, Service
 from agent.host.services.systemd.run_history import RunHistory
 from agent.host.services.systemd.systemd_dbus import LINGER, USER_FOLDERS, Bus, find_buses
 from agent.host.services.systemd.systemd_services import SystemdServices
-from agent.process.host_text import host_text
 from agent.process.machine import machine
 from agent.process.system.path_calls import call_on_path
+from discovery.text import os_text
 
 if TYPE_CHECKING:
     from agent.host.services.systemd.user_manager import UserManager
@@ -149,7 +149,5 @@ def lingering_users() -> dict[str, Bus]:
             uid = pwd.getpwnam(file.name).pw_uid
         except KeyError:
             continue  # userdel leaves the file behind
-        buses[host_text(file.name)] = Bus(
-            f"unix:path={USER_FOLDERS}/{uid}/systemd/private", own=True, uid=uid
-        )
+        buses[os_text(file.name)] = Bus(f"unix:path={USER_FOLDERS}/{uid}/systemd/private", own=True, uid=uid)
     return buses

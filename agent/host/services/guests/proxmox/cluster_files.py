@@ -28,7 +28,6 @@ from agent.host.services.guests.proxmox.cluster_formats import (
     parse_members,
     parse_samples,
 )
-from agent.process.host_text import host_text
 from discovery.errors import Refused, Unreachable
 
 logger = logging.getLogger(__name__)
@@ -53,7 +52,7 @@ def _read(path: str) -> str | None:
             chunks.append(os.read(descriptor, READ_BYTES))
     finally:
         os.close(descriptor)
-    return host_text(b"".join(chunks)).removeprefix("\ufeff")
+    return b"".join(chunks).decode(errors="backslashreplace").removeprefix("\ufeff")
 
 
 class _CachedFile(Generic[T]):
