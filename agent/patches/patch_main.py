@@ -1,4 +1,4 @@
-"""The program that changes a host's packages: `python -m agent.host.patches.patch_main STEP OPTIONS`.
+"""The program that changes a host's packages: `python -m agent.patches.patch_main STEP OPTIONS`.
 
 It runs outside the agent's systemd unit, because an upgrade may restart the agent. All its modules are imported before
 the first change. It forwards the package manager's output, and writes its result to a file.
@@ -138,3 +138,7 @@ def main() -> int:
                 store(args.plan, replace(plan or Plan(), error=str(error)))
         return 1
     return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

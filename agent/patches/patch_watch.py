@@ -83,7 +83,7 @@ def state_folder(context: NodeContext) -> Path:
 def patch_command(context: NodeContext, step: str, *options: str) -> list[str]:
     """Returns the command line of a step of `agent.patches.patch_main`."""
     own = (f"--node={context.name}", f"--state={state_folder(context)}")
-    return [sys.executable, "-P", "-m", "agent.host.patches.patch_main", step, *own, *options]
+    return [sys.executable, "-P", "-m", "agent.patches.patch_main", step, *own, *options]
 
 
 async def find_stale_units(context: NodeContext, adopted: Iterable[str]) -> StaleUnits:
@@ -442,7 +442,7 @@ class PatchWatch:
         elif self._is_current(stamp) or self._load_stored(stamp):
             return
         logger.debug("reading the pending upgrades (forced: %s)", forced)
-        reader = Reader("agent.host.patches.reading:read_state", str, PackageState)
+        reader = Reader("agent.patches.reading:read_state", str, PackageState)
         scope = await scope_argv(f"packages-{os.getpid()}-{wall_ms()}")  # apt reads over 100 MB of files
         try:
             state = await reader.run(str(self._folder), READ_TIMEOUT_S, scope)

@@ -290,7 +290,7 @@ def test_refresh_waits_for_an_earlier_one_then_fetches_and_reads_again(host, mon
     host.is_disk_full = True
     assert host.ask(refresh=True).notes == []
     assert host.called() == ["wait", "refresh", PACKAGES, UNITS]
-    argv = ["-P", "-m", "agent.host.patches.patch_main", "refresh", "--node=web-1", f"--state={host.folder}"]
+    argv = ["-P", "-m", "agent.patches.patch_main", "refresh", "--node=web-1", f"--state={host.folder}"]
     assert host.requests["refresh"] == (argv, 600)
     host.command.delete.assert_called_once()
     assert not (host.folder / STATE_FILE).exists()
