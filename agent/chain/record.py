@@ -116,7 +116,10 @@ def encode(record: Record) -> bytes:
 
 
 def decode(blob: bytes) -> Record:
-    """Returns the record in these bytes, in today's format. Raises EmptyRecord, UnsupportedVersion or another RemoteError."""
+    """Returns the record in these bytes, in today's format.
+
+    Raises EmptyRecord, UnsupportedVersion or another RemoteError.
+    """
     if not blob:
         raise EmptyRecord
     if blob[0] not in SUPPORTED:

@@ -38,10 +38,7 @@ NUMBER_MAX = 2**40 - 1
 """Highest record number; no feed gets this long."""
 NODE_CHAIN = "node/"
 FORKED = "forked"
-"""Body key that marks a `chain.damage` record as resuming a journal after a fork.
-
-Versions up to 0.4.0 ignore the key, and read the record as a report of lost records.
-"""
+"""Body key that marks a `chain.damage` record as resuming a journal after a fork."""
 NUMBERS_PER_MINUTE = 64
 EPOCH_MINUTE = 28_927_000
 """Start of the count in `unused_number`, in minutes since 1970. It is in 2024, before any record was written."""

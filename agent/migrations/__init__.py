@@ -14,7 +14,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Protocol
 
-from agent.migrations import peer_addresses
+from agent.migrations import peer_addresses, records
 from agent.migrations.rewrite import MALFORMED
 from discovery.error_log import log_and_continue, log_and_ignore
 
@@ -23,7 +23,11 @@ logger = logging.getLogger(__name__)
 FOLDER_STEPS: tuple[Callable[[Path], None], ...] = (peer_addresses.add_times,)
 """Each step converts its own files with a function of `rewrite`, and does nothing in a folder without them."""
 
-RECORD_STEPS: dict[str, Callable[[dict[str, Any]], None]] = {}
+RECORD_STEPS: dict[str, Callable[[dict[str, Any]], None]] = {
+    "admin.op": records.pin_meaning,
+    "control.result": records.add_exit_status,
+    "node.loads": records.add_coverage_masks,
+}
 """The step for each kind of record. A step changes the decoded body in place, and leaves a current body as it is."""
 
 

@@ -5,20 +5,24 @@ from __future__ import annotations
 import msgspec
 
 from agent.context.node_context import NodeContext
-from agent.mesh.access.copied_cleanup import CopiedLineCleanup
 from agent.mesh.access.invitation_rules import InvitationRules
+from agent.mesh.access.key_policy import has_admin
 from agent.mesh.access.lock_out import LockOutGuard
 from agent.mesh.access.vouching import Vouching
+from agent.mesh.admission.genesis_file import first_operator_lines
 from agent.mesh.admission.invitations import Invitations
 from agent.mesh.admission.join_bundle import JoinBundles
 from agent.mesh.federation.fanout import Fanout
+from agent.migrations.copied_cleanup import CopiedLineCleanup
+from agent.migrations.copied_lines import KnownCopies
 from agent.node.gossip import Gossip
 from agent.node.network import Network
+from agent.process.event_log import wall_ms
 from agent.programs.node_chains import NodeChains
 
 
 class Access(msgspec.Struct, frozen=True):
-    """A node's components for invitations, locking out hosts, and removing operator keys copied by older versions."""
+    """A node's components for invitations, locking out hosts, and disabling copied operator keys."""
 
     invitations: Invitations
     lock_outs: LockOutGuard
@@ -47,8 +51,19 @@ def make_access(
         rules=rules,
         emit=context.events.emit,
     )
+
+    def known_copies() -> KnownCopies:
+        host_keys = network.federation.inventory.operator_keys().values()
+        return KnownCopies(first_operator_lines(context.home), {*chains.admin.state().cuts, *host_keys})
+
+    authority = chains.authority
     copied_lines = CopiedLineCleanup(
-        context.home, chains.authority, network.federation.inventory.operator_keys, context.events.emit
+        context.home,
+        authority.file,
+        authority.own_key,
+        known_copies,
+        lambda: has_admin(authority.accepted().roster, wall_ms()),
+        context.events.emit,
     )
     vouching = Vouching(gossip.swim, keys.secrets, lock_outs.admits)
     return Access(invitations, lock_outs, vouching, copied_lines)

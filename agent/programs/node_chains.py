@@ -51,6 +51,7 @@ from agent.programs.engine import Engine
 from agent.programs.reconciler.inputs import LocalFailure
 from agent.programs.restore import OperatorStateRestore, SpecBackup
 from agent.programs.spec_trial import SpecTrial
+from agent.spec.builtin_alerts import without_inheritance
 from agent.spec.parser import read_spec
 from agent.spec.spec_file import FleetSpec
 from discovery import sshsig
@@ -326,7 +327,7 @@ class NodeChains:
             return  # missing content is fetched, and this runs again when it arrives
         text = content.decode("utf-8", "replace")
         try:
-            spec = read_spec(text, already_applied=True)
+            spec = without_inheritance(read_spec(text, already_applied=True), wanted.unknown_builtins)
         except LocalError as error:
             self._unreadable_spec = wanted
             self._spec_error = str(error)

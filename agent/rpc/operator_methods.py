@@ -9,8 +9,8 @@ from agent.core.lists.decode_row import decode_row
 from agent.core.lists.listing import Listing, Query, Report
 from agent.core.lists.operators import ADDED, COPIED, MESH, OPERATORS, OWN, ListedOperator
 from agent.core.ops.operator_lines import Line, portable_line
-from agent.mesh.access.copied_cleanup import CopiedLineCleanup
 from agent.mesh.inventory.inventory import Inventory
+from agent.migrations.copied_cleanup import CopiedLineCleanup
 from agent.programs.node_chains import NodeChains
 from agent.rpc.lists import Lists
 

@@ -24,8 +24,8 @@ SCHEMES = ("json", "xml", "form")
 """URL schemes that are allowed in a spec. The first one works without extra packages."""
 VIEWS = ("fleet", "map", "meshes", *(name for name, spec in LISTS.items() if spec.for_alerts))
 """Views that alerts may use: their rows are states that last, or events that are reported once."""
-LATER_VIEWS = frozenset({"contacts", "operators", "orders", "processes", "secrets", "specs"})
-"""Views added after 0.3.0. In an older condition, such a name is a word to search for in the fleet."""
+SEARCH_WORDS = frozenset({"contacts", "operators", "orders", "processes", "secrets", "specs"})
+"""Views that a condition can't use. As its first word, such a name is a word to search for in the fleet."""
 CONTACT = re.compile(NAME_PATTERN)
 MAX_FOR_MS = 7 * 24 * 3600 * 1000
 MIN_AGAIN_MS = 1000
@@ -219,18 +219,14 @@ def _check_when(label: str, when: str) -> None:
         ) from error
     if locator.view not in VIEWS:
         advice = f"use {', '.join(VIEWS[:-1])} or {VIEWS[-1]}"
-        if locator.view in LATER_VIEWS:
+        if locator.view in SEARCH_WORDS:
             advice += f"; for nodes with this word write `fleet {locator.view}`"
         raise LocalError(f"{label}: `when`: alerts can't use the view {locator.view}; {advice}")
 
 
 def with_view(text: str) -> str:
-    """Returns a stored alert or silence condition, prefixed with `fleet` if that is needed to keep its meaning.
-
-    A condition's first word can name the view (table) to search. Version 0.3.0 didn't have the views in LATER_VIEWS, so
-    a first word such as `secrets` meant a search for that word in the view `fleet`.
-    """
-    return f"fleet {text}" if not LATER_VIEWS.isdisjoint(text.split()[:1]) else text
+    """Returns the condition of an alert or silence, prefixed with `fleet` if it begins with one of SEARCH_WORDS."""
+    return f"fleet {text}" if not SEARCH_WORDS.isdisjoint(text.split()[:1]) else text
 
 
 def check_mesh(alerts: list[AlertSpec], mesh: str) -> None:

@@ -2,7 +2,7 @@
 
 The value is a 4-byte hash of the spec's daemon names, followed by two rows with one bit per daemon, in name order.
 The first row marks the daemons that the node has reserved. The second marks running daemons that could run
-elsewhere; version 0.2.0 ignores it. A node whose spec has different names can't decode the value, and uses the last
+elsewhere. A node whose spec has different names can't decode the value, and uses the last
 decoded assignment.
 """
 

@@ -75,21 +75,22 @@ def routed_rules(
     return with_routes(rules, spec, contacts)
 
 
-def as_applied_before_0_6(alert: AlertSpec) -> AlertSpec:
-    """Returns an alert from a spec that was applied before 0.6.0, adjusted to keep its original meaning.
+def without_inheritance(spec: FleetSpec, builtins: Collection[str]) -> FleetSpec:
+    """Returns a spec whose own alerts inherit nothing from the built-in alerts with the names `builtins`.
 
-    The built-in alert `mesh down` didn't exist then. A user's own alert of that name gets an empty `to` if it has none,
-    so that it doesn't inherit the built-in alert's settings.
+    Such an alert gets an empty `to` if it has none, and so replaces the built-in alert.
     """
-    if alert.name == MESH_DOWN.name and alert.when is not None and alert.to is None:
-        return msgspec.structs.replace(alert, to=[])
-    return alert
+    alerts = []
+    for alert in spec.alert:
+        would_inherit = alert.name in builtins and alert.when is not None and alert.to is None
+        alerts.append(msgspec.structs.replace(alert, to=[]) if would_inherit else alert)
+    return msgspec.structs.replace(spec, alert=alerts)
 
 
 def _replaces_builtin(alert: AlertSpec) -> bool:
     """Returns True if an alert has its own condition and receivers, and so replaces a built-in of the same name.
 
-    Any other alert inherits its missing settings from the built-in alert. In 0.3.0, alerts never inherited.
+    Any other alert inherits its missing settings from the built-in alert.
     """
     return alert.when is not None and (alert.to is not None or alert.run is not None)
 

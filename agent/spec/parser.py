@@ -91,8 +91,8 @@ class _InvalidKey(LocalError):
 def read_spec(text: str, *, already_applied: bool = False) -> FleetSpec:
     """Parses a spec. Raises LocalError for the first error.
 
-    Set `already_applied` for a spec that the mesh has already accepted. Validation rules added after version 0.1.0 are then
-    skipped, because rejecting the spec would stop running daemons.
+    Set `already_applied` for a spec that the mesh has already accepted. Settings that can't work are then
+    tolerated, because rejecting the spec would stop running daemons.
     """
     try:
         size = len(text.encode())
@@ -132,12 +132,12 @@ def read_spec(text: str, *, already_applied: bool = False) -> FleetSpec:
             raise LocalError(
                 "the spec has no tables, so all daemons would be stopped; if you want that, write `daemon = []`"
             )
-        _check_newer_rules(spec, text)
+        _check_unusable_settings(spec, text)
     return spec
 
 
-def _check_newer_rules(spec: FleetSpec, text: str) -> None:
-    """Applies the validation rules added after version 0.1.0. They reject only settings that never worked."""
+def _check_unusable_settings(spec: FleetSpec, text: str) -> None:
+    """Raises LocalError for a relative `cwd`, and for an artifact with the name of a chain."""
     for number, daemon in enumerate(spec.daemon, 1):
         if daemon.cwd is not None and not daemon.cwd.startswith("/"):
             message = (

@@ -51,7 +51,7 @@ def check_schedule(schedule: str) -> None:
 
 
 def normalize_schedule(schedule: str) -> str:
-    """Normalises a schedule to standard crontab syntax, the only form that versions up to 0.4.0 read.
+    """Normalises a schedule to standard crontab syntax.
 
     Names become lower-case abbreviations such as `sun`. A range that wraps around the week, such as `sat-sun`, is
     split.

@@ -87,7 +87,7 @@ class Selector(msgspec.Struct, frozen=True):
 
     @property
     def is_filter(self) -> bool:
-        """True if the selector uses filter syntax, such as `kind:compute`, which version 0.5.0 can't read."""
+        """True if the selector uses filter syntax, such as `kind:compute`."""
         return any(isinstance(term, FilterTerm) for term in self.terms)
 
     @property

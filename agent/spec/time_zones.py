@@ -10,7 +10,7 @@ import re
 from datetime import tzinfo
 
 _NAME = re.compile(r"(?:posix/|right/)?([\w+-]+(?:/[\w+-]+)*)", re.ASCII)
-"""A zone's name. A spec that was stored by 0.6.0 or earlier may have one of the prefixes of a host's database."""
+"""A zone's name. The prefixes that a host's database has are accepted and ignored."""
 
 
 @functools.lru_cache(maxsize=64)

@@ -252,7 +252,7 @@ def _mesh(event: EventFields) -> str:
 def _placement(event: EventFields) -> str:
     """Describes a `placement.*` event, such as `orders: copied from web-2` for a replica of the log `orders`.
 
-    The text after the colon is the event's reason, which may lack the verb in versions up to 0.2.0.
+    The text after the colon is the event's reason.
     """
     action = event.kind.partition(".")[2]
     reason = event.text("reason")

@@ -136,7 +136,7 @@ def mark_superseded(failures: Iterable[FailureRow]) -> None:
 
 def _next_attempt(failure: FailureRow, context: CellContext, cells: int) -> Line:
     text = failure.retry_text(context.now)
-    if not context.for_scripts:  # pipes keep the released word
+    if not context.for_scripts:  # scripts parse the word in a pipe
         text = text.replace("rests", "retry")
     return [(text, "degraded")] if text else []
 

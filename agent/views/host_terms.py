@@ -62,16 +62,16 @@ def joined_terms(term: Term) -> list[Term]:
 
 
 def split_joined(term: Term) -> list[Term]:
-    """Splits a filter term such as `tag.zone=a,kind=compute` into its conditions, if that is backward compatible.
+    """Splits a filter term such as `tag.zone=a,kind=compute` into its conditions.
 
-    Version 0.5.0 didn't split terms, so a term is split only if it matched nothing in that version. Otherwise the
-    result is empty. For example, `kind=compute,tag.zone=a` selected every compute node, and has to keep doing so.
+    The result is empty if the commas can also separate plain alternatives. For example, `kind=compute,tag.zone=a`
+    selects every compute node.
     """
     terms = joined_terms(term)
     if not terms:
         return []
-    matched_nothing = term.kind == "tag" or all("*" in value for value in split_values(terms[0].value))
-    return terms if matched_nothing else []
+    is_unambiguous = term.kind == "tag" or all("*" in value for value in split_values(terms[0].value))
+    return terms if is_unambiguous else []
 
 
 def comma_warning(locator: Locator) -> str:

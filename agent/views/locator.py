@@ -78,14 +78,14 @@ class Locator:
     sort_pos: int = field(default=0, compare=False)
     find_host: FindHost | None = field(default=None, compare=False, repr=False)
     """Supplies the tags and kind for rows that belong to a host, such as disks."""
-    is_legacy: bool = False
-    """True to select as version 0.5.0 did: without wildcards, lists of tag values, or the tags of a row's host."""
+    is_literal: bool = False
+    """True to select without wildcards, lists of tag values, or the tags of a row's host."""
 
     def with_hosts(self, find_host: FindHost | None) -> Locator:
         return replace(self, find_host=find_host)
 
     def as_legacy(self) -> Locator:
-        return replace(self, is_legacy=True)
+        return replace(self, is_literal=True)
 
     def with_sort(self, *sort: tuple[str, bool]) -> Locator:
         return replace(self, sort=sort)

@@ -37,13 +37,13 @@ def causes_of(row: Row) -> tuple[Cause, ...]:
 
 
 def causes_in_reason(reason: object) -> tuple[Cause, ...]:
-    """Parses the causes from the text of a reason, for events and rows that have no `causes`."""
+    """Parses the causes from the text of a reason, for events, and for nodes whose record had no room for `causes`."""
     phrases = clean(reason).replace("; ", ", ").split(", ") if reason else ()
-    return tuple(map(_parse_legacy_cause, phrases))
+    return tuple(map(_parse_cause, phrases))
 
 
-def _parse_legacy_cause(phrase: str) -> Cause:
-    """Parses one phrase of a reason. Versions 0.1.0 to 0.3.0 send only these fixed phrases, without cause codes."""
+def _parse_cause(phrase: str) -> Cause:
+    """Parses one phrase of a reason."""
     match phrase.split():
         case ["daemon", name, "crash-looping"]:
             return Cause(CauseCode.DAEMON_DOWN, name)

@@ -284,7 +284,7 @@ class NodeRow:
 
     @property
     def host(self) -> str:
-        """The machine's hostname. Empty if the agent's version doesn't report it."""
+        """The machine's hostname. Empty if it is unknown."""
         if "away" not in self.data:
             return ""
         return self.fields.host or ""

@@ -14,7 +14,7 @@ SOURCES = {
     MESH: "its copy of the list",
     OWN: "its own key",
     ADDED: "authorized_operators",
-    COPIED: "an earlier version",
+    COPIED: "copied from another host",
 }
 """Shown in place of the granting operator, for a key that only one host accepts."""
 

@@ -137,7 +137,7 @@ def overview(
     """Returns the problems of the whole fleet as lines to display, worst first.
 
     `rows` are the nodes. `lists` has the rows of each monitored list, such as `disks`, by name. `notes` has extra lines
-    to include. `for_scripts` keeps the wording of earlier versions, which scripts may parse.
+    to include. `for_scripts` selects the stable wording that scripts may parse.
     """
     nodes = list(rows)
     dead_ids = {row.id for row in nodes if row.state == "dead"}
@@ -197,8 +197,8 @@ def _node_lines(
 ) -> list[ProblemLine]:
     """Returns an overview line for each group of nodes that have the same problem.
 
-    `daemons` is used to name the daemons that dead nodes were running. `for_scripts` keeps the wording of earlier
-    versions, which scripts may parse.
+    `daemons` is used to name the daemons that dead nodes were running. `for_scripts` selects the stable wording
+    that scripts may parse.
     """
     groups = _group_unhealthy_nodes(rows, daemons, now)
     if not groups:
@@ -211,7 +211,7 @@ def _node_lines(
     noun = "nodes" if for_scripts else "hosts"
     lines = []
     for (rank, role, status), group in groups.items():
-        if for_scripts and rank == BUSY:  # as 0.5.0 printed it
+        if for_scripts and rank == BUSY:
             role = "alive"
             status = "busy"
         # Only a line about a single node explains its state in detail.

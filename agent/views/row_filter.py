@@ -74,7 +74,7 @@ def _compile(
     search: Callable[[T], str],
     tags: Callable[[T], Mapping[str, str]],
 ) -> Predicate[T]:
-    if locator.is_legacy:
+    if locator.is_literal:
         tests = [_literal(term, schema, search, tags)]
     else:
         tests = _alternatives(term, locator, schema, search, tags)

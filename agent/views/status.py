@@ -36,7 +36,7 @@ class MeshLists(NamedTuple):
 
     def note_unknown(self, name: str, mesh: str, error: QuarterdeckError) -> None:
         """Records that a list couldn't be fetched."""
-        # A refusal is only a note: it means an older agent, or a key without permission.
+        # A refusal is only a note: it means that the key has no permission.
         rank = NOTED if isinstance(error, Refused) else WAITING
         self.unknown.append(notice(rank, "", f"{name} of mesh {mesh} are unknown: {error}", name))
 

@@ -14,8 +14,8 @@ from agent.chain.admin.genesis import initial_state
 from agent.core.lists.operators import roster_lines
 from agent.core.ops.message import ROLES
 from agent.core.ops.operator_lines import Line, parse_operators
-from agent.mesh.access.copied_lines import KnownCopies, find_copied
 from agent.mesh.access.key_policy import AcceptedKeys, accepted_keys, has_admin
+from agent.migrations.copied_lines import KnownCopies, find_copied
 from discovery.errors import LocalError
 from tui.deploy.host_facts import OperatorFiles
 from tui.deploy.partitions import Partition

@@ -14,7 +14,6 @@ from agent.spec.alert_rules import with_view
 from agent.views.locator import FindHost, Locator, Predicate, parse
 from agent.views.registry import VIEWS, LocatorError, parse_locator
 from agent.views.row_filter import compile_filter
-from discovery.levels import HOST_FILTERS
 
 logger = logging.getLogger(__name__)
 
@@ -62,9 +61,9 @@ class SilenceMatcher:
         except LocatorError:
             logger.debug("a silence's filter can't be parsed")
             return  # written by a later build, or invalid
-        # An upgrade must not widen a stored silence.
-        is_legacy = silence.level < HOST_FILTERS
-        bare = Locator(None, locator.terms, mesh=locator.mesh, find_host=find_host, is_legacy=is_legacy)
+        bare = Locator(
+            None, locator.terms, mesh=locator.mesh, find_host=find_host, is_literal=silence.is_literal
+        )
         view = "fleet" if locator.view in FLEET_VIEWS else str(locator.view)
         table = VIEWS[view].new_table()
         try:

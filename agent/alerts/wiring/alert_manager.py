@@ -12,8 +12,6 @@ from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Protocol
 
-import msgspec
-
 from agent.alerts.deliver.pings import Pings
 from agent.alerts.election.candidacy import Candidacy
 from agent.alerts.election.notifier_election import DEFAULT, ELECTED, Capabilities
@@ -24,7 +22,7 @@ from agent.alerts.reports.report_timers import Reports, Sender
 from agent.alerts.route.contact_results import ContactResults
 from agent.alerts.route.receivers import Receivers
 from agent.alerts.silence.alert_silence import silenced_alert
-from agent.alerts.wiring.alert_doctor import check_alerting, check_coverage, check_routes
+from agent.alerts.wiring.alert_doctor import check_alerting, check_routes
 from agent.alerts.wiring.alert_store import AlertStore
 from agent.chain.admin.admin_state import Acked, AdminState
 from agent.chain.admin.secrets import Contact
@@ -47,11 +45,11 @@ from agent.programs.engine import Engine
 from agent.programs.node_chains import NodeChains
 from agent.programs.reconciler.inputs import LocalFailure
 from agent.spec.alert_rules import AlertRule, needs_of
-from agent.spec.builtin_alerts import as_applied_before_0_6, routed_rules
+from agent.spec.builtin_alerts import routed_rules
 from agent.spec.spec_file import FleetSpec
 from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError, Refused
-from discovery.levels import HOST_FILTERS, MESH_WATCH, REPORTS
+from discovery.levels import REPORTS
 
 if TYPE_CHECKING:
     from agent.alerts.deliver.delivery import Delivery
@@ -152,10 +150,6 @@ class AlertManager:
         self.start_timeouts_s.update({daemon.name: daemon.start_timeout_s for daemon in spec.daemon})
         self.fleet_spec = spec
         self._stored = self.admin_state.contacts
-        record = self._chains.spec_record
-        if record is not None and record.level < MESH_WATCH:
-            alerts = [as_applied_before_0_6(alert) for alert in spec.alert]
-            self.fleet_spec = msgspec.structs.replace(spec, alert=alerts)
         if self._loop is not None:
             self._loop.apply_spec()
         self._update_rules()
@@ -551,9 +545,6 @@ class AlertManager:
         results += check_alerting(
             self.spec.values(), senders, self.contacts, self.capabilities.needs.values(), self.failures()
         )
-        record = self._chains.spec_record
-        if record is not None and record.level < HOST_FILTERS:
-            results += check_coverage(self.fleet_spec.alert, self.start_timeouts_s)
         return results
 
     async def send_test(self, name: str) -> AlertTestResponse:

@@ -34,7 +34,7 @@ from discovery.errors import Refused
 
 logger = logging.getLogger(__name__)
 
-FOLD_VERSION = 17
+FOLD_VERSION = 18
 """Version of the fold's rules.
 
 Raise it whenever the same records would give a different state, which invalidates all stored checkpoints.

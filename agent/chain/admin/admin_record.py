@@ -22,8 +22,8 @@ from agent.core.ops.op_args import ApplySpec
 from discovery import sshsig
 from discovery.errors import QuarterdeckError, Refused, RemoteError
 from discovery.identity import id_text, node_id
-from discovery.levels import LEVEL
 from discovery.sshkey import Certificate, PublicKey, Reader
+from discovery.versions import LEVEL
 
 ADMIN = "admin"
 OP = "admin.op"
@@ -53,7 +53,7 @@ def op_body(
             raise Refused("too_large", f"a spec of {len(content)} bytes; at most {CONTENT_MAX_BYTES}")
         body["content"] = content
     if content is not None or op.verb == "silence":
-        body["level"] = LEVEL
+        body["level"] = LEVEL  # `agent.migrations` needs it to tell what a filter meant
     return body
 
 
@@ -94,8 +94,10 @@ class AdminEvent(msgspec.Struct, frozen=True, kw_only=True):
     op: Op | None = None
     message: bytes | None = None
     signature: str | None = None
-    level: int = 0
-    """For a spec or a silence, the feature level of the committing node. It is 0 before version 0.6.0."""
+    is_literal: bool = False
+    """See `Silence.is_literal`."""
+    unknown_builtins: tuple[str, ...] = ()
+    """See `Spec.unknown_builtins`."""
     fields: dict[str, Any] = {}
     defect: tuple[str, str] | None = None
     """Code and reason if the record is malformed or a signature is wrong; otherwise None."""
@@ -170,7 +172,6 @@ def _read_op(common: dict[str, Any], body: dict[str, Any], node: int, mesh: str,
     keys: tuple[str, ...] = (signer.fingerprint,)
     if signer.certificate is not None:
         keys += (Certificate.parse(signer.certificate).ca.fingerprint,)
-    level = body.get("level")
     return AdminEvent(
         **common,
         targets=(op.message.target,),
@@ -179,7 +180,8 @@ def _read_op(common: dict[str, Any], body: dict[str, Any], node: int, mesh: str,
         signer=signer.blob,
         flags=signer.flags,
         op=op,
-        level=level if isinstance(level, int) else 0,
+        is_literal=body.get("is_literal", False),
+        unknown_builtins=body.get("unknown_builtins", ()),
         message=message,
         signature=signature,
     )

@@ -175,7 +175,7 @@ class Rules:
                     event.fingerprint or "",
                     args.confirm,
                     signer=signer,
-                    level=event.level,
+                    unknown_builtins=event.unknown_builtins,
                 )
                 _apply_spec(state, spec, args.base, applied_ids)
             case Service():
@@ -197,7 +197,7 @@ class Rules:
                 acks = state.acks | {alert: Acked(by, at_ms, args.reason) for alert in args.ids}
                 state.acks = dict(list(acks.items())[-ACKS_MAX:])
             case SilenceArgs():
-                silence = Silence(args.locator, at_ms + args.for_ms, by, at_ms, args.reason, event.level)
+                silence = Silence(args.locator, at_ms + args.for_ms, by, at_ms, args.reason, event.is_literal)
                 _add_silence(state, silence)
             case JobArgs():
                 _add_job(state, op_id, Job(args, by, at_ms, signer))
@@ -312,8 +312,8 @@ def _apply_spec(state: FoldState, new: Spec, base: str | None, applied_ids: Cont
         new = msgspec.structs.replace(new, before=last_confirmed)
     if old is not None:
         if old.position.node == new.position.node and old.position.number > new.position.number:
-            # The record numbers show that `new` was written first: the writer's clock was set back, and version
-            # 0.1.0 wrote no `after` stamp. Only add it to the history.
+            # The record numbers show that `new` was written first: the writer's clock was set back, and `old`
+            # has no `after` stamp. Only add it to the history.
             state.specs = (*state.specs[:-1], new, *state.specs[-1:])
             return
         current_ids = {old.op_id, last_confirmed.op_id if last_confirmed is not None else ""}

@@ -141,8 +141,8 @@ class Spec(msgspec.Struct, frozen=True):
     """True if the spec was rolled back because it wasn't confirmed in time."""
     signer: bytes = b""
     """The key or certificate that signed the spec. Each host authorizes it again before patching in a window."""
-    level: int = 0
-    """Feature level of the node that accepted the spec. It is 0 before version 0.6.0."""
+    unknown_builtins: tuple[str, ...] = ()
+    """Names of the built-in alerts that didn't exist for the spec's author. Only `agent.migrations` sets this."""
 
 
 class Acked(msgspec.Struct, frozen=True):
@@ -161,8 +161,8 @@ class Silence(msgspec.Struct, frozen=True):
     by: str
     at_ms: int
     reason: str | None = None
-    level: int = 0
-    """Level of the node that committed the silence, which decides how `locator` is read; 0 before 0.6.0."""
+    is_literal: bool = False
+    """The value of `Locator.is_literal` for `locator`. Only `agent.migrations` sets this."""
 
 
 class Job(msgspec.Struct, frozen=True):
@@ -331,9 +331,10 @@ def parse_grant(line: str, **grant_fields: Any) -> tuple[Grant, Line]:
         raise LocalError(
             "its expiry-time has no Z, so each host would read it in its own time zone; add the Z"
         )
+    # Accepting these options would make void grants in the admin chain valid, and so change who is an operator.
     if parsed.newer:
         raise LocalError(
-            f"older versions can't read {', '.join(parsed.newer)} in it; remove that, it has no effect"
+            f"a mesh's operators can't have {', '.join(parsed.newer)}; remove that, it has no effect"
         )
     key: PublicKey = parsed.key
     return Grant(key.fingerprint, line, parsed.role, parsed.comment, **grant_fields), parsed

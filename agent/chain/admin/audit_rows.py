@@ -419,9 +419,7 @@ def _file_name(op_id: str, files: Mapping[str, bytes], message: bytes) -> str:
 
 def _is_unknown_key(row: AuditRecord) -> bool:
     """Returns True if the row's op is void because an unknown key signed it."""
-    # Versions up to 0.3.0 send the code only at the start of the reason.
-    code = row.get("code", str(row.get("reason")).partition(":")[0])
-    return row.get("result") == "void" and code == "unknown_key"
+    return row.get("result") == "void" and row.get("code") == "unknown_key"
 
 
 def _allowed_signer(key: sshsig.SignerKey) -> str:

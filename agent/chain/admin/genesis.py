@@ -6,7 +6,7 @@ The text has lines of `authorized_keys`. An operator's machine adds two kinds of
     #qd-admin LINE          the admin who revoked one of the first keys
 
 Both repeat what the admin chain says. They take effect when the mesh is rebuilt from that machine's backup, which has no
-admin chain. Versions up to 0.6.0 read them as comments.
+admin chain.
 """
 
 from __future__ import annotations

@@ -23,10 +23,7 @@ READ_RECORDS_MAX = 100_000
 SAMPLES_MAX = 512
 COUNT_MAX = 100_000
 METRICS_KEY = "figures"
-"""Body key of a load record with the means of `HOST_METRICS` since the previous record, in wire units.
-
-New in 0.4.0.
-"""
+"""Body key of a load record with the means of `HOST_METRICS` since the previous record, in wire units."""
 
 Sample = tuple[int, *tuple[int | None, ...]]
 """One load sample: `(at_ms, cpu, mem, disk, running, total, *metrics)`.

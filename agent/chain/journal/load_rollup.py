@@ -77,14 +77,11 @@ class Rollup(msgspec.Struct, frozen=True):
     day: int = 0
     days: bytes = b""
     in_hours: bytes = b""
-    """One byte per hour: its bits say in which eighths of the hour something was measured.
-
-    Rollups of versions up to 0.2.0 lack it; their hours count as measured throughout.
-    """
+    """One byte per hour: its bits say in which eighths of the hour something was measured."""
     in_days: bytes = b""
     """One byte per day, whose bits mark the eighths of the day that have samples."""
     figures_by_hour: dict[str, bytes] = {}
-    """For each of `HOST_METRICS`, one byte per hour, from the first hour in which it was measured. New in 0.4.0."""
+    """For each of `HOST_METRICS`, one byte per hour, from the first hour in which it was measured."""
     figures_by_day: dict[str, bytes] = {}
 
     @property
@@ -154,7 +151,7 @@ def parse_rollup(body: Any) -> Rollup | None:
 
 def _is_valid_series(slots: bytes, masks: bytes, end: int, max_slots: int) -> bool:
     count, extra_bytes = divmod(len(slots), _VALUES_PER_SLOT)
-    return extra_bytes == 0 and count <= max_slots and len(masks) <= max_slots and 0 <= end < 2**31
+    return extra_bytes == 0 and count == len(masks) <= max_slots and 0 <= end < 2**31
 
 
 def extend_rollup(previous: Rollup, samples: Iterable[Sample], now_ms: int) -> Rollup | None:
@@ -182,9 +179,7 @@ def extend_rollup(previous: Rollup, samples: Iterable[Sample], now_ms: int) -> R
     empty = RollupBuilder()
     new_hours = [by_hour.get(hour, empty).values() for hour in range(first, end)]
     hours, metrics_by_hour = _append_slots(previous.hours, previous.figures_by_hour, new_hours)
-    in_hours = _padded_masks(previous.in_hours, previous.hours) + bytes(
-        coverage.get(hour, 0) for hour in range(first, end)
-    )
+    in_hours = previous.in_hours + bytes(coverage.get(hour, 0) for hour in range(first, end))
 
     begin = end - len(in_hours)
     today = end // 24
@@ -194,9 +189,7 @@ def extend_rollup(previous: Rollup, samples: Iterable[Sample], now_ms: int) -> R
         previous.figures_by_day,
         [_day_values(hours, metrics_by_hour, 24 * day - begin) for day in new_days],
     )
-    in_days = _padded_masks(previous.in_days, previous.days) + bytes(
-        _measured_in_day(in_hours, 24 * day - begin) for day in new_days
-    )
+    in_days = previous.in_days + bytes(_measured_in_day(in_hours, 24 * day - begin) for day in new_days)
     return Rollup(
         end,
         hours[-HOURS_KEPT * _VALUES_PER_SLOT :],
@@ -396,14 +389,6 @@ def _unpack_slots(slots: bytes, metrics: Mapping[str, bytes], selection: slice =
         yield values
 
 
-def _padded_masks(masks: bytes, slots: bytes) -> bytes:
-    """Pads `masks` at the front, so that it has one byte for each hour or day in `slots`.
-
-    The bits of a mask show which eighths of the hour or day have samples. The padding means "fully measured".
-    """
-    return masks.rjust(len(slots) // _VALUES_PER_SLOT, b"\xff")
-
-
 def _numbered_slots(
     slots: bytes, metrics: Mapping[str, bytes], end: int, masks: bytes
 ) -> Iterator[tuple[int, Values, int]]:
@@ -413,7 +398,7 @@ def _numbered_slots(
     hour or day have samples.
     """
     numbers = range(end - len(slots) // _VALUES_PER_SLOT, end)
-    return zip(numbers, _unpack_slots(slots, metrics), _padded_masks(masks, slots), strict=False)
+    return zip(numbers, _unpack_slots(slots, metrics), masks, strict=False)
 
 
 def _day_values(hours: bytes, metrics: Mapping[str, bytes], first: int) -> Values:

@@ -35,7 +35,7 @@ DAEMON_KIND = "daemon.changed"
 """Kind of a record about a daemon.
 
 Body: `{name, state, health, reason, restarts, pid, since_ms}`; the state `gone` removes the daemon. `since_ms` is the
-Unix time of its last start or end; versions up to 0.2.0 leave it out.
+Unix time of its last start or end, if known.
 """
 Scalar = str | int | float | bool | None
 """A field of another node's record. Its exact type is unknown, because that node may run any version."""
@@ -72,10 +72,7 @@ class Postmortem(msgspec.Struct, kw_only=True):
     failures: list[LastFailure] = []
     """Last failures as `qd failures` shows them, oldest first."""
     commands: list[dict[str, Scalar]] = []
-    """Last signed commands that the node accepted, `{at_ms, by, text, undo_at_ms}`, oldest first.
-
-    Versions up to 0.2.0 send none.
-    """
+    """Last signed commands that the node accepted, `{at_ms, by, text, undo_at_ms}`, oldest first."""
     last_at_ms: int | None = None
     """Time of the newest record."""
     records: int = 0

@@ -119,7 +119,7 @@ class FeedReader:
         """Returns the user-facing message about a forked feed, including the fix."""
         fix = "give the node a new key with `qd rekey`"
         if feed.is_journal:
-            fix = "that node recovers automatically within a minute, once it runs version 0.5.0 or later"
+            fix = "that node recovers automatically within a minute"
         return (
             f"chain {feed.chain}, records of {id_text(feed.node)}: two records {feed.fork}; later "
             f"ones are ignored: two hosts use the same key, or a disk was restored from an old "

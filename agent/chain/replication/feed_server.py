@@ -45,12 +45,9 @@ logger = logging.getLogger(__name__)
 
 ADMIN = "admin"
 ALERTS = "mesh/alerts"
-"""The chain of sent notifications and their receivers (`agent.alerts`).
-
-Versions without alerts don't replicate it.
-"""
+"""The chain of sent notifications and their receivers (`agent.alerts`)."""
 JOBS = "mesh/jobs"
-"""The chain with the steps of jobs (`agent.jobs`). Versions 0.1.0 and 0.2.0 don't replicate it."""
+"""The chain with the steps of jobs (`agent.jobs`)."""
 REPLICATED_EVERYWHERE = frozenset({ADMIN, ALERTS, JOBS})
 """Chains that every node replicates."""
 ALERT_PUSH_ALL_MAX = 48

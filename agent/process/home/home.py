@@ -71,8 +71,8 @@ class Home(msgspec.Struct, frozen=True):
     def run_dirs(self) -> tuple[Path, ...]:
         """The directories in which running nodes register their run files, the most reliable first.
 
-        XDG_RUNTIME_DIR is deleted at the last logout, and is unset under cron, su and sudo. Version 0.1.0 writes only
-        there.
+        XDG_RUNTIME_DIR is deleted at the last logout, and is unset under cron, su and sudo. But it stays writable when
+        the state folder's disk is full or read-only.
         """
         if self.root is not None:
             return (self.run,)
@@ -123,7 +123,7 @@ class Home(msgspec.Struct, frozen=True):
         return self.run / f"{mesh}.{name}.json"
 
     def run_files(self, mesh: str, name: str) -> tuple[Path, ...]:
-        """Returns the paths to which a node writes its run file: the most reliable one, and the one that 0.1.0 reads."""
+        """Returns the paths to which a node writes its run file: in the first of `run_dirs`, and in `run`."""
         path = self.run_file(mesh, name)
         return tuple(dict.fromkeys((self.run_dirs[0] / path.name, path)))
 
@@ -196,7 +196,7 @@ class RunEntry(msgspec.Struct, frozen=True):
     """HOST:PORT for local clients."""
     build: str = ""
     boot: Boot | None = None
-    """The system boot during which the process started. None in files of version 0.1.0."""
+    """The system boot during which the process started. None if that is unknown."""
     ends_with_console: bool = False
     """True if a console started this node, which then exits when the console closes."""
 

@@ -19,7 +19,7 @@ class LastOptions(msgspec.Struct, frozen=True):
     """The command-line options with which a node was last started."""
 
     kind: str | None = None
-    """The node's kind. None if the node was started by a version that didn't store its options."""
+    """The node's kind. None if no options are stored."""
     words: dict[str, list[str]] = {}
     """The command-line arguments of each option, by option name."""
 

@@ -14,7 +14,6 @@ from agent.chain.hlc import Stamp
 from agent.core.ops.message import NAMESPACE
 from discovery import sshsig
 from discovery.identity import id_text
-from discovery.levels import LEVEL
 from discovery.sshkey import TOUCHED, blob_of, strings
 from tests.agent.chain.chain_records import (
     GENESIS,
@@ -153,7 +152,7 @@ def test_window_begins_once_under_the_signature_of_a_confirmed_spec(chain):
         )
 
     chain.apply()
-    assert (chain.state.spec.level, chain.state.spec.fingerprint) == (LEVEL, fingerprint(OPS1))
+    assert chain.state.spec.fingerprint == fingerprint(OPS1)
     chain.apply(confirm={"id": "k3f9", "within_ms": 60_000})
     assert chain.own(A, "spec_undone", spec=ulid(1)) == "malformed"
     assert [begin(ulid(number)) for number in (9, 2, 1, 1)] == ["malformed", "malformed", None, "repeated"]
@@ -170,9 +169,7 @@ def test_newest_acks_are_kept_and_a_silence_ends_only_for_its_locator(chain, mon
     chain.op("silence", locator="fleet a", for_ms=100, reason="move")
     chain.op("silence", locator="fleet b", for_ms=100)
     chain.op("silence", locator="fleet b", for_ms=0)
-    assert chain.state.silences == {
-        "fleet a": Silence("fleet a", NOW_MS + 103, "ops1", NOW_MS + 3, "move", LEVEL)
-    }
+    assert chain.state.silences == {"fleet a": Silence("fleet a", NOW_MS + 103, "ops1", NOW_MS + 3, "move")}
 
 
 def test_mesh_that_is_forgotten_again_gets_a_higher_serial(chain):

@@ -93,12 +93,6 @@ def test_hour_of_which_the_node_ran_a_part_is_known_for_that_part() -> None:
     assert rolled is not None and hours_of(rolled) == [(0, 0.375), (0.625, 1)]
 
 
-def test_hours_of_version_0_2_0_count_as_measured_throughout() -> None:
-    before = run(2)
-    released = Rollup(before.hour, before.hours, before.day, before.days)
-    assert hours_of(run(1, released, first_hour=3)) == [(0, 1), (1, 2), (3, 4)]
-
-
 def test_figures_begin_with_the_upgrade_and_are_kept_by_hour_and_day() -> None:
     measured, rolled = [150, 250, 10, 0, 1000, None, 5_000_000, 0, 17, 2**36], run(24)
     for day in range(1, 10):
@@ -130,7 +124,9 @@ def test_clock_that_began_in_1970_costs_no_years_of_gaps() -> None:
 
 
 def test_record_that_makes_no_sense_is_none() -> None:
-    assert parse_rollup({"hour": 5, "hours": b"12345", "day": 0, "days": b""}) == Rollup(5, b"12345")
+    assert parse_rollup({"hour": 5, "hours": b"12345", "in_hours": b"1"}) == Rollup(
+        5, b"12345", in_hours=b"1"
+    )
     for body in (None, {"hour": "x"}, {"hours": b"1234"}, {"hours": bytes(5 * HOURS_KEPT + 5)}, {"hour": -1}):
         assert parse_rollup(body) is None
 

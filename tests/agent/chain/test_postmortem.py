@@ -304,7 +304,7 @@ def test_journal_that_was_restored_from_a_snapshot_goes_on_for_its_holders(
             one = await restarted(net, one, snapshot)
             for n in range(since_restore):
                 one.journal.append_blocking("early", {"n": n})
-            for holder in (two, three) if is_frozen else ():  # as by a node of 0.4.0
+            for holder in (two, three) if is_frozen else ():
                 runs = one.replicas._source(one.chain).fetch_spans(
                     one.chain, one.identity.pub, [(11, 11)], 999
                 )

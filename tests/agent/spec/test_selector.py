@@ -22,7 +22,6 @@ from agent.views.node_row import NodeRow
 from agent.views.registry import VIEWS, parse_locator
 from discovery.errors import LocalError
 from discovery.identity import id_text
-from discovery.levels import LEVEL
 
 HOSTS = [
     Candidate(1, "web-1", "compute", {"role": "web"}),
@@ -159,11 +158,11 @@ def test_older_hosts_are_asked_about_the_spelling_of_filters():
 @pytest.mark.parametrize(
     "text", ["disks tag.role=web", "fleet node=web-*", "fleet tag.role=db,web", "disks kind:compute"]
 )
-@pytest.mark.parametrize("level", [0, LEVEL])
-def test_stored_silence_is_not_widened_by_an_upgrade(text, level):
+@pytest.mark.parametrize("is_literal", [True, False])
+def test_literal_silence_expands_no_pattern_list_or_host(text, is_literal):
     rows = {view: VIEWS[view].items(rows_of(view), 0.0)[0] for view in ("fleet", "disks")}
-    matcher = SilenceMatcher(Silence(text, 1, "ops", 0, level=level), FLEET.get)
-    assert matcher.matches("disk full", "/", rows, 0.0) is (level == LEVEL)
+    matcher = SilenceMatcher(Silence(text, 1, "ops", 0, is_literal=is_literal), FLEET.get)
+    assert matcher.matches("disk full", "/", rows, 0.0) is not is_literal
 
 
 def test_coverage_names_the_hosts_and_the_rules_that_changed():

@@ -23,22 +23,17 @@ from tui.cli.commands.monitor.audit import audit_table
 def test_outcome_is_read_from_the_record_of_the_target(
     ending: CommandExit, status: int | None, failure: str
 ) -> None:
-    _, reason, code = describe_exit(ending, abandoned=False)
-    new = {"reason": "other words: exit 7", "code": code, "status": None if code else ending.status}
-    for record in (new, {"reason": reason}, {"reason": f"sh -c 'echo : exit 7': {reason}"}):
-        run, copy = {**record, "op": "run"}, {**record, "op": "copy"}
-        assert (exit_status(run), failure_text(run)) == (status, failure)
-        assert (exit_status(copy), failure_text(copy)) == (None, "")
-
-
-def test_words_of_a_running_command_are_no_outcome() -> None:
-    assert exit_status({"op": "run", "reason": "sh -c 'exit 7'"}) is None
+    _, _, code = describe_exit(ending, abandoned=False)
+    record = {"reason": "other words: exit 7", "code": code, "status": None if code else ending.status}
+    run, copy = {**record, "op": "run"}, {**record, "op": "copy"}
+    assert (exit_status(run), failure_text(run)) == (status, failure)
+    assert (exit_status(copy), failure_text(copy)) == (None, "")
 
 
 def test_failed_command_is_trouble_in_the_audit() -> None:
-    row = AuditRow({"op": "run", "result": "done", "reason": "false: exit 1", "verified": True}, 0.0)
+    row = AuditRow({"op": "run", "result": "done", "status": 1, "verified": True}, 0.0)
     assert (row.outcome, row.result, row.needs_attention, row.role) == ("exit 1", "done", True, "hot")
     assert "exit 1 " in audit_table([row.data]).replace("  ", " ")
-    fine = AuditRow({"op": "run", "result": "done", "reason": "true: exit 0", "verified": True}, 0.0)
+    fine = AuditRow({"op": "run", "result": "done", "status": 0, "verified": True}, 0.0)
     assert (fine.outcome, fine.needs_attention) == ("done", False)
     assert row.weight < fine.weight

@@ -26,8 +26,8 @@ from agent.views.table import CellContext
         ("something.failed", {}, "!"),
         ("node.changed", {"to": "dead"}, "✕"),
         ("node.changed", {"to": "alive"}, "●"),
-        ("control.received", {"op": "run", "result": "done", "reason": "exit 0"}, "▪"),
-        ("control.received", {"op": "run", "result": "done", "reason": "exit 100"}, "!"),
+        ("control.received", {"op": "run", "result": "done", "status": 0}, "▪"),
+        ("control.received", {"op": "run", "result": "done", "status": 100}, "!"),
         ("control.received", {"op": "drain", "result": "refused", "reason": "role"}, "!"),
         (
             "control.received",

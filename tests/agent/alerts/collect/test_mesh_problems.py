@@ -5,8 +5,6 @@ from __future__ import annotations
 import pytest
 
 from agent.alerts.collect.mesh_problems import AlertMeshRow, for_user_rule, mesh_problem
-from agent.spec.builtin_alerts import active_rules, as_applied_before_0_6
-from agent.spec.spec_file import AlertSpec
 from tests.agent.alerts.one_sender import NO_ROUTE, Mesh, rule
 
 
@@ -76,14 +74,6 @@ def test_outage_of_the_own_uplink_is_not_reported_afterwards() -> None:
     mesh.failing.clear()
     show(mesh, "shop", expired=False)
     assert mesh.titles(100) == []
-
-
-def test_rule_of_that_name_inherits_keys_unless_an_older_version_stored_it() -> None:
-    entry = AlertSpec(name="mesh down", when="meshes expired:yes shop")
-    new = active_rules([entry], {"phone": 0})[0]
-    old = active_rules([as_applied_before_0_6(entry)], {"phone": 0})[0]
-    assert (new.to, new.for_) == (["phone"], "5m")
-    assert (old.to, old.for_) == ([], 0)
 
 
 def test_user_rule_has_the_text_of_a_lost_mesh_without_its_grouping() -> None:

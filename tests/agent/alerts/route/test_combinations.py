@@ -7,7 +7,6 @@ from agent.chain.admin.admin_state import Acked, AdminState, Silence
 from agent.core.lists.checks import CHECKS, LINE_DOWN
 from agent.spec.builtin_alerts import routed_rules
 from agent.spec.parser import read_spec
-from discovery.levels import HOST_FILTERS
 from tests.agent.alerts.one_sender import rule
 from tests.agent.alerts.route.test_timetable import (
     EVENING,
@@ -125,7 +124,7 @@ def test_silence_or_window_mutes_one_host_of_a_command_check(locator):
     watched = watch_queue(route("b", on="node=n4"), "" if locator else WINDOW)
     mesh = watched.mesh
     if locator:
-        silence = Silence(locator, WINDOW_END_MS, "ann", mesh.now.ms, level=HOST_FILTERS)
+        silence = Silence(locator, WINDOW_END_MS, "ann", mesh.now.ms)
         mesh.tracker.set_admin_state(AdminState(silences={locator: silence}))
     watched.exits(n2="down", n3="down")
     assert watched.titles() == ["check failed: queue on n3"]

@@ -23,7 +23,6 @@ from agent.chain.replication.feed_server import ALERTS
 from agent.process.event_log import wall_ms
 from agent.spec.spec_file import AlertSpec, FleetSpec
 from discovery.errors import Refused
-from discovery.levels import MESH_WATCH
 from tests.agent.alerts.fake_cluster import Host, contact
 from tests.agent.alerts.one_sender import rule
 from tests.agent.alerts.virtual_time import virtual_time
@@ -232,14 +231,12 @@ def test_event_names_the_alert(cluster, reason, shown):
     )
 
 
-@pytest.mark.parametrize(("level", "receivers"), [(MESH_WATCH - 1, []), (MESH_WATCH, ["a"])])
 @virtual_time
-async def test_rule_from_before_its_name_was_built_in_gains_no_receivers(cluster, level, receivers):
+async def test_rule_with_a_built_in_name_inherits_its_receivers(cluster):
     cluster.administer(contacts={"a": contact("a", builtin=True)})
     alerts = Host(cluster, 1).alerts
-    alerts._chains.spec_record = SimpleNamespace(level=level)
     alerts.apply_spec(FleetSpec(alert=[AlertSpec(name="mesh down", when="meshes expired:yes")]))
-    assert alerts.receivers("mesh down") == receivers
+    assert alerts.receivers("mesh down") == ["a"]
     assert alerts.spec["out of memory"].since_ms == cluster.state.contacts["a"].at_ms
 
 

@@ -127,7 +127,7 @@ def test_runtime_directory_of_another_user_is_not_used(login: Path) -> None:
     assert Home.open().running() == []
 
 
-def test_node_of_version_0_1_0_is_found_by_its_run_file(login: Path) -> None:
+def test_node_is_found_by_its_run_file_in_the_runtime_directory_alone(login: Path) -> None:
     home = Home.open()
     identity = make_identity(home.node_dir("alpha", "compute") / "identity_ed25519", "alpha compute")
     mine = base64.b64encode(identity.pub).decode()

@@ -22,7 +22,6 @@ from agent.programs.commit_checks import CommitChecks
 from agent.spec.parser import read_spec
 from discovery.errors import Refused
 from discovery.identity import id_text
-from discovery.levels import LEVEL
 from tests.sim.alerts.on_call.manual import BUILTIN, CUSTOM, Incident, Manual, kind_of
 from tests.sim.alerts.on_call.mesh import INCIDENT_SERVICE, VIEW_OF_KIND, OnCallWorld
 from tests.sim.alerts.on_call.scene import (
@@ -251,7 +250,7 @@ class Steps:
         length = self._rng.choice((2, 6, 20, 60)) if length is None else length
         scene.silences[locator] = Silence(scene.tick + length, facts)
         until_ms = world.now.ms + length * TICK_S * 1000
-        stored = admin_state.Silence(locator, until_ms, "op", world.now.ms, level=LEVEL)
+        stored = admin_state.Silence(locator, until_ms, "op", world.now.ms)
         self._change_admin("silence", silences=world.admin.silences | {locator: stored})
         world.later(length * TICK_S + 0.01, world.stir)
         return f"silence {locator} until tick {scene.tick + length}"

@@ -14,15 +14,18 @@ from agent.chain.hlc import BEGINNING
 from agent.core.ops.operator_lines import parse_operators
 from agent.core.ops.operators_file import Operators
 from agent.mesh.access.authority import Authority
-from agent.mesh.access.copied_cleanup import CopiedLineCleanup
-from agent.mesh.access.copied_lines import (
+from agent.mesh.access.key_policy import has_admin
+from agent.mesh.admission.bootstrap import create_mesh
+from agent.mesh.admission.genesis_file import first_operator_lines
+from agent.migrations.copied_cleanup import CopiedLineCleanup
+from agent.migrations.copied_lines import (
     DISABLED_PREFIX,
     UNDECIDED_HEADER,
     KnownCopies,
     disable_copied,
     find_copied,
 )
-from agent.mesh.admission.bootstrap import create_mesh
+from agent.process.event_log import wall_ms
 from agent.process.home import Home
 from discovery.identity import Identity
 from discovery.sshkey import pub_fingerprint
@@ -117,8 +120,16 @@ def test_cleanup_waits_for_an_admin_of_the_mesh_and_then_disables_known_copies_w
     current_state = Mock()
     emit = Mock()
     authority = Authority(Operators(home.operators_file), current_state, lambda: OWN_KEY)
-    cleanup = CopiedLineCleanup(home, authority, lambda: {"id": pub_fingerprint(KEYS["host"].pub)}, emit)
     revoked = pub_fingerprint(KEYS["a"].pub)
+    known = KnownCopies(first_operator_lines(home), {revoked, pub_fingerprint(KEYS["host"].pub)})
+    cleanup = CopiedLineCleanup(
+        home,
+        authority.file,
+        authority.own_key,
+        lambda: known,
+        lambda: has_admin(authority.accepted().roster, wall_ms()),
+        emit,
+    )
 
     async def grant(line):
         cuts = {revoked: Revocation(revoked, BEGINNING, "ops", None, BEGINNING)}

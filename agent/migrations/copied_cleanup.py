@@ -4,17 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from agent.chain.admin.admin_state import AdminState
 from agent.core.ops.operator_lines import Line
-from agent.mesh.access.authority import Authority
-from agent.mesh.access.copied_lines import CopiedLines, KnownCopies, disable_copied, find_copied
-from agent.mesh.access.key_policy import has_admin
-from agent.mesh.admission.genesis_file import first_operator_lines
-from agent.process.event_log import wall_ms
+from agent.core.ops.operators_file import Operators
+from agent.migrations.copied_lines import CopiedLines, KnownCopies, disable_copied, find_copied
 from agent.process.home import Home, write_editable_file
 from agent.process.home.own_keys import back_up
 from agent.process.system.disk_threads import run_on_disk
@@ -28,29 +24,31 @@ logger = logging.getLogger(__name__)
 class CopiedLineCleanup:
     """Disables the keys that an older version copied into this host's `authorized_operators` when it joined.
 
-    The cleanup waits until the mesh has a valid admin. It is repeated while possibly copied keys remain, because an
-    admin may be added later, or a key may turn out to belong to another host. `host_keys()` returns the fingerprint of
-    each known host's own operator key, by node id.
+    Unlike the steps of `migrate`, this runs in the agent, because it must wait until the mesh has an unexpired admin. It
+    is repeated while possibly copied keys remain, because an admin may be added later, or a key may turn out to belong to
+    another host. `own_key()` returns the fingerprint of this host's operator key.
     """
 
     def __init__(
         self,
         home: Home,
-        authority: Authority,
-        host_keys: Callable[[], Mapping[str, str]],
+        file: Operators,
+        own_key: Callable[[], str | None],
+        known_copies: Callable[[], KnownCopies],
+        mesh_has_admin: Callable[[], bool],
         emit: Callable[..., Any],
     ) -> None:
         self._home = home
-        self._authority = authority
-        self._host_keys = host_keys
+        self._file = file
+        self._own_key = own_key
+        self._known_copies = known_copies
+        self._mesh_has_admin = mesh_has_admin
         self._emit = emit
-        self._revoked: Collection[str] = ()
         self._check_requested = asyncio.Event()
         self.obstacle = ""
         """The reason why copied lines are still in effect; empty if there is none."""
 
-    def admin_changed(self, state: AdminState) -> None:
-        self._revoked = state.cuts
+    def admin_changed(self, state: object) -> None:
         if self.obstacle or self.remaining().headers:
             self._check_requested.set()
 
@@ -62,8 +60,8 @@ class CopiedLineCleanup:
 
     def remaining(self) -> CopiedLines:
         """Returns the enabled lines of `authorized_operators` that an older version may have copied to this host."""
-        text = self._authority.file.text
-        own_key = self._authority.own_key()
+        text = self._file.text
+        own_key = self._own_key()
         lines = find_copied(text, own_key, KnownCopies())
         # Nearly every file has no header, and needs no further evidence.
         return find_copied(text, own_key, self._known_copies()) if lines.undecided else lines
@@ -75,14 +73,14 @@ class CopiedLineCleanup:
         """
         self.obstacle = ""
         lines = self.remaining()
-        text = self._authority.file.text
+        text = self._file.text
         if disable_copied(text, lines) == text:
             return
-        if not has_admin(self._authority.accepted().roster, wall_ms()):
+        if not self._mesh_has_admin():
             logger.debug("copied lines stay in effect: the mesh has no unexpired admin")
             self.obstacle = "the mesh has no unexpired admin"
             return
-        own_key = self._authority.own_key()
+        own_key = self._own_key()
         try:
             disabled, backup = await run_on_disk(_rewrite, self._home, own_key, self._known_copies())
         except (OSError, LocalError) as error:
@@ -97,9 +95,6 @@ class CopiedLineCleanup:
             )
             keys = [line.key.fingerprint for line in disabled]
             self._emit("operators.disabled", reason=reason, keys=keys)
-
-    def _known_copies(self) -> KnownCopies:
-        return KnownCopies(first_operator_lines(self._home), {*self._revoked, *self._host_keys().values()})
 
 
 def _rewrite(home: Home, own_key: str | None, known_copies: KnownCopies) -> tuple[list[Line], Path | None]:

@@ -1,0 +1,43 @@
+"""Converts the bodies of signed records."""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+LEVEL_0_6 = 6
+VALUES_PER_SLOT = 5
+FULLY_MEASURED = b"\xff"
+
+
+def pin_meaning(body: dict[str, Any]) -> None:
+    """Marks a silence or spec from before 0.6.0, so that it keeps selecting what it selected.
+
+    Filters had no wildcards, lists of tag values or tags of a row's host, and `mesh down` was not a built-in alert.
+    Since 0.6.0, these records have the level of the node that committed them.
+    """
+    # The writer can't set the marks itself, because nodes of 0.7.0 go only by the level.
+    body.pop("is_literal", None)
+    body.pop("unknown_builtins", None)
+    level = body.get("level")
+    if isinstance(level, int) and level >= LEVEL_0_6:
+        return
+    if body.get("verb") == "silence":
+        body["is_literal"] = True
+    elif body.get("verb") == "apply":
+        body["unknown_builtins"] = ("mesh down",)
+
+
+def add_exit_status(body: dict[str, Any]) -> None:
+    """Adds a command's exit status to its result. Up to 0.3.0, only the reason had it."""
+    if body.get("op") == "run" and "status" not in body:
+        found = re.fullmatch(r"exit (\d+)", body.get("reason") or "")
+        if found:
+            body["status"] = int(found[1])
+
+
+def add_coverage_masks(body: dict[str, Any]) -> None:
+    """Marks the hours and days of a load rollup as fully measured. Up to 0.2.0, rollups didn't record gaps."""
+    for series in ("hours", "days"):
+        slots = len(body.get(series, b"")) // VALUES_PER_SLOT
+        body[f"in_{series}"] = body.get(f"in_{series}", b"").rjust(slots, FULLY_MEASURED)
