@@ -459,7 +459,7 @@ ANSWERS: dict[str, Answer] = {
             "open_to_all": "true if the file is world-readable",
             "link_to": "the link's target, if `path` was a link",
             "link_kept": "true if the copy kept the link and replaced its target",
-            "old_build": "true if the agent is too old to preserve mode and owner",
+            "old_build": "always false",
             "result": "`done`, `refused`, `unreachable`",
             "status": "exit status of `--then`; set only for the last file",
             "output": "the last output of `--then`",

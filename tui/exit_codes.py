@@ -91,8 +91,7 @@ def error_line(text: str, status: int, command: str | None, code: str | None = N
 
     The advice depends on the refusal `code`, which is printed too, or else on the exit status.
     """
-    from agent.core.safe_text import clean
-    from agent.process.host_text import error_text
+    from discovery.text import clean, error_text
 
     sentence = " ".join(clean(error_text(text)).split()).rstrip(".") or "failed"
     if ": " not in sentence:

@@ -25,9 +25,9 @@ from agent.process.home import Home, RunEntry, read_identity
 from discovery import sshsig
 from discovery.errors import Refused
 from discovery.identity import Identity, id_text
-from discovery.levels import LEVEL
 from discovery.links import Link, Listener, Login
 from discovery.member import Addr
+from discovery.versions import LEVEL
 from tui.client import reconnect
 
 BUILD = "0123456789ab"
@@ -60,6 +60,17 @@ def row(name: str, node: str, *, mesh: str = "alpha", state: str = "alive", **mo
         "tags": {},
         "evidence": None,
         "incarnation": 1,
+        "host": None,
+        "os": None,
+        "uptime_ms": None,
+        "away": False,
+        "workstation": False,
+        "level": LEVEL,
+        "max_role": None,
+        "restriction": None,
+        "read_only": False,
+        "behind_nat": None,
+        "causes": None,
         **more,
     }
 
@@ -85,6 +96,7 @@ class CannedAgent:
         self.refuse_login = False
         self.stall_hello_s = 0.0
         self.skew_ms = 0
+        self.level = LEVEL
         self.on_op: Callable[[dict[str, Any]], dict[str, Any]] = lambda op: {
             "op_id": op["op_id"],
             "result": "done",
@@ -199,6 +211,7 @@ class CannedAgent:
             "kind": self.kind,
             "build": BUILD,
             "wire": 1,
+            "level": self.level,
             "state": "alive",
             "role": "admin",
             "wall_ms": int(time.time() * 1000) + self.skew_ms,

@@ -18,9 +18,10 @@ import msgspec
 
 from agent.core.settings.config import resolve
 from agent.core.settings.options import AGENT_OPTIONS, CLIENT_OPTIONS, click_options
+from agent.migrations import migrate
 from agent.process.home import Home
 from agent.process.home.host_home import enter_home, host_home
-from agent.process.host_text import with_host_text
+from agent.process.host_json import with_os_text
 from discovery.error_log import log_gathered_errors
 from tui.cli.text_arguments import require_text_params
 from tui.exit_codes import USAGE, Fail
@@ -65,6 +66,7 @@ def scoped(
             if "via" in reach:
                 home = _fall_back_to_host_home(home)
             enter_home(home)
+            migrate(home.config)
             values = resolve(options, flags, home.config)
             scope = Scope(
                 home,
@@ -163,7 +165,7 @@ def read_input(path: str, max_bytes: int, file_kind: str, size_hint: str) -> byt
 
 
 def read_text(path: str, max_bytes: int, file_kind: str, size_hint: str) -> str:
-    """Reads a text file, or stdin for `-`, and detects its encoding. Raises a usage error if that fails."""
+    """Reads a UTF-8 file, or stdin for `-`. Raises a usage error if that fails."""
     from agent.process.system.textfiles import decode_text
 
     data = read_input(path, max_bytes, file_kind, size_hint)
@@ -203,7 +205,7 @@ def _encode_json(value: Any) -> bytes:
     try:
         return msgspec.json.encode(value)
     except UnicodeEncodeError:  # a local file name that is not UTF-8
-        return msgspec.json.encode(with_host_text(value))
+        return msgspec.json.encode(with_os_text(value))
 
 
 def json_out() -> TextIO:

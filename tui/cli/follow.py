@@ -151,7 +151,7 @@ class _TablePrinter:
 
 async def fleet_events(client: Client) -> list[Event]:
     """Returns the connected agent's events together with those stored only on other nodes, sorted by time."""
-    local, remote = await asyncio.gather(client.events(EVENT_HISTORY_MAX), EventCursors().read_known(client))
+    local, remote = await asyncio.gather(client.events(EVENT_HISTORY_MAX), EventCursors().read(client))
     return sorted([*local, *remote], key=_at_ms)
 
 
@@ -209,7 +209,7 @@ async def _live_events(client: Client, *, fleet: bool) -> AsyncGenerator[Event, 
         cursors = EventCursors()
         while True:
             with log_and_ignore(logger, "polling the events of other nodes", QuarterdeckError):
-                for event in await cursors.read_known(client):
+                for event in await cursors.read(client):
                     queue.put_nowait(event)
             await asyncio.sleep(REMOTE_POLL_INTERVAL_S)
 

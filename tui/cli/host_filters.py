@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -10,14 +9,10 @@ from agent.views.host_terms import needs_hosts
 from agent.views.locator import Locator, Schema, split_values
 from agent.views.node_row import NodeRow
 from agent.views.registry import VIEWS
-from tui.cli.common import must_confirm
-from tui.cli.send_op import needs_confirmation, require_yes
 from tui.client.all_nodes import all_nodes
-from tui.exit_codes import USAGE, Fail
 from tui.ops.scope import Scope, print_notice
 
 if TYPE_CHECKING:
-    from agent.core.api.lists import Row
     from tui.ops.sender import TargetResolver
 
 
@@ -47,22 +42,3 @@ async def warn_of_unknown_exclusions(resolver: TargetResolver, verb: str, locato
                 print_notice(
                     f"{verb}: the filter excludes {name!r}, but no host has that name; check the spelling"
                 )
-
-
-def confirm_added_hosts(scope: Scope, verb: str, locator: Locator, rows: Sequence[Row]) -> None:
-    """Raises Fail unless the user confirms the hosts that a filter selects now, but didn't select in version 0.5.0.
-
-    A script in which `node=web-*` matched nothing must not start to reboot hosts after an upgrade.
-    """
-    fleet = VIEWS["fleet"]
-    selected_before = {row.id for row in fleet.select_rows(rows, locator.as_legacy())}
-    added = sorted(row.name for row in fleet.select_rows(rows, locator) if row.id not in selected_before)
-    if not added:
-        return
-    notice = f"`{locator.filter_text()}` selects {', '.join(added)}, which it didn't before version 0.6.0"
-    if scope.options.get("dry_run") or needs_confirmation(scope):
-        print_notice(notice)  # The command sends nothing, or prompts for confirmation later.
-    elif must_confirm(yes=False, as_json=False):
-        require_yes(verb, "continue?", notice)
-    else:
-        raise Fail(USAGE, f"{verb}: {notice}; confirm it on a terminal, or list the hosts by name")

@@ -21,8 +21,6 @@ HELP = (
     "FILTER: a condition on a column of this list; see `qd view --help`."
 )
 HAS_SUBCOMMAND = "tui.cli.list_arguments.has_subcommand"
-READS_QD_SINCE = ("changes",)
-"""The lists whose --since also reads QD_SINCE. Only these had the option in 0.6.0."""
 
 
 def list_arguments(declared: ListArguments) -> Callable[[Callable[..., Any]], Any]:
@@ -45,10 +43,7 @@ def list_arguments(declared: ListArguments) -> Callable[[Callable[..., Any]], An
         wrapped.list_arguments = declared  # type: ignore[attr-defined]
         decorated = wrapped
         if declared.time_key:
-            reads_variable = declared.view in READS_QD_SINCE
-            since = time_option(
-                "since", "Only rows since this time", declared.default_since, reads_variable=reads_variable
-            )
+            since = time_option("since", "Only rows since this time", declared.default_since)
             decorated = since(decorated)
         words = click.argument("words", nargs=-1, metavar="[NODE|FILTER]...", shell_complete=_complete_word)
         return words(decorated)

@@ -55,7 +55,7 @@ async def select_rows(
 
 
 def _without_sorting(view: AnyView, words: Sequence[str]) -> list[str]:
-    """Removes `sort:` arguments with a notice. They are not an error, because version 0.6.0 ignored them."""
+    """Removes `sort:` arguments with a notice. They are not an error, because they select nothing."""
     sorting = [word for word in words if word.startswith("sort:") and " " not in word]
     if sorting:
         print_notice(
@@ -68,12 +68,11 @@ async def _row_terms(scope: Scope, declared: ListArguments, view: AnyView, terms
     """Returns the filter terms that apply to the rows of a list, as opposed to selecting its hosts.
 
     Each term is parsed twice: against the list's columns, and against the columns of the host table. If only one parse
-    succeeds, that decides. Raises a usage error if both fail. A term that fits both normally filters rows, except where
-    version 0.6.0 used it to select hosts.
+    succeeds, that decides. Raises a usage error if both fail. A term that fits both normally filters rows, except in the
+    lists whose arguments select the hosts to ask.
     """
     row_terms = []
     host_attributes = []
-    # In 0.6.0, the terms of these commands selected hosts. Ambiguous terms keep that meaning.
     prefers_hosts = declared.hosts_of is None and not declared.prefers_rows
     for term in terms:
         locator = _parse_for(view, term)
@@ -89,7 +88,6 @@ async def _row_terms(scope: Scope, declared: ListArguments, view: AnyView, terms
         elif prefers_hosts and _names_hosts(locator):
             logger.debug("%s selects hosts by their name or mesh", term)
         elif prefers_hosts and await _matches_a_host(scope, host_locator):
-            # The condition fits both hosts and rows, so it keeps the meaning that it had in 0.6.0.
             if not scope.json:
                 print_notice(f"`{term}` selects hosts here; `qd view '{view.name} {term}'` filters the rows")
         else:
@@ -155,7 +153,7 @@ async def _host_test(scope: Scope, words: Sequence[str], hosts_of: HostsOf) -> R
         hosts = await select_for_reading(resolver, words, scope.mesh, None, gone_too=True)
     ids = {host.id for host in hosts}
     names = {(mesh, host.name) for host in hosts for mesh in (host.mesh, None)}
-    meshes = {None, *(host.mesh for host in hosts)}  # older agents send rows without their mesh
+    meshes = {None, *(host.mesh for host in hosts)}  # some lists have no `mesh` column
 
     def belongs_to_a_host(row: Mapping[str, Any]) -> bool:
         mesh = row.get("mesh")

@@ -35,7 +35,7 @@ logger = logging.getLogger(__name__)
 FetchList = Callable[["Client", tuple[str, ...] | None], Awaitable[Listing[R]]]
 """Fetches a list from one agent, for the nodes with the given ids or for all nodes if the ids are None."""
 ONE_MESH_FOR_SCRIPTS = ("contacts", "secrets", "specs", "operators")
-"""Lists that cover one mesh in a pipe and with --json, as scripts written for 0.5.0 expect."""
+"""Lists that cover one mesh in a pipe and with --json."""
 
 
 @retry_on_lost_link
@@ -136,7 +136,7 @@ async def fetch_daemons_and_services(
 
     listing = await client.fetch(DAEMONS, Query(mesh=mesh, all=True))
     services = Listing()
-    with optional_request():  # 0.1.0 lists only daemons
+    with optional_request():  # the daemons are shown even if this fails
         services = await client.fetch(SERVICES, Query(mesh=mesh, usage=usage, all=every))
     return Listing.join(with_services(listing, services.rows), service_gaps(services))
 
@@ -190,7 +190,7 @@ def print_list(
 def _has_mesh_column(scope: Scope, spec: ListSpec, listing: Listing) -> bool | None:
     """Returns True to show the MESH column, False to hide it, and None to use the view's default."""
     if is_for_script(scope):
-        # Piped columns stay as in 0.5.0, where these lists had the rows of one mesh.
+        # Piped columns are an interface, and don't depend on the number of meshes.
         return False if spec.other_meshes is None else None
     meshes = {*listing.more_by_mesh, *(row.get("mesh") for row in listing.rows)}
     return True if len(meshes) > 1 else None

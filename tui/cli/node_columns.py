@@ -67,7 +67,7 @@ _RELEASED_TEXTS: dict[str, Callable[[NodeRow], str]] = {
     "addr": lambda row: row.fields.addr or UNKNOWN,
     "build": _build_text,
 }
-"""Texts in which the released `qd nodes` differs from the columns' own cells. For example, it prints the last load of
+"""Texts in which `qd nodes` differs from the columns' own cells. For example, it prints the last load of
 a dead host. New columns need no entry."""
 
 

@@ -22,9 +22,10 @@ from discovery.wording import some_names
 from tui.cli.mesh_client import default_mesh
 from tui.cli.send_op import UnresolvedNames
 from tui.client.all_nodes import list_all_nodes
+from tui.client.workstations import may_be_workstation
 from tui.exit_codes import UNREACHABLE, USAGE, Fail, error_line, status_of, text_of
 from tui.ops.op_result import blank_result
-from tui.ops.scope import Scope, print_notice
+from tui.ops.scope import print_notice
 
 if TYPE_CHECKING:
     from agent.core.lists.nodes import ListedNode
@@ -89,7 +90,6 @@ async def select_targets(
     acts: bool = True,
     in_all_meshes: bool = False,
     away_hint: str = "",
-    confirm_with: Scope | None = None,
     effect: Effect | None = None,
     can_queue: bool = False,
 ) -> Selection:
@@ -98,14 +98,12 @@ async def select_targets(
     - `acts`: True if the command makes changes. If False, filters match all kinds of nodes in all meshes.
     - `in_all_meshes`: applies filters to all meshes even if the command makes changes.
     - `away_hint`: text to append to the error about an offline node.
-    - `confirm_with`: the command's options. If given, the user is warned or prompted when a filter may select
-      unintended hosts.
     - `effect`: what the command does on a node, such as running programs. Filters skip nodes that forbid it.
     - `can_queue`: makes `all` include offline hosts, for a command that can be queued.
     """
     names, terms, selects_all = await _split_arguments(resolver, verb, words, mesh, acts=acts)
     if names and not selects_all:
-        return await _select_named(resolver, verb, words, names, terms, away_hint, confirm_with)
+        return await _select_named(resolver, verb, words, names, terms, away_hint, acts=acts)
 
     locator = _parse_filter(verb, terms)
     named: list[Target] = []
@@ -129,7 +127,7 @@ async def select_targets(
     if words:
         selected = sorted(_apply_filter(selected, locator), key=_mesh_and_name)
     selection = Selection(_skip_restricted(verb, selected, named, effect), missed, locator)
-    await _check_selection(resolver, verb, words, selection, candidates, locator, confirm_with)
+    await _check_selection(resolver, verb, words, selection, candidates, locator, acts=acts)
     return selection
 
 
@@ -172,7 +170,8 @@ async def _select_named(
     names: Sequence[str],
     terms: Sequence[str],
     away_hint: str,
-    confirm_with: Scope | None,
+    *,
+    acts: bool,
 ) -> Selection:
     """Returns the named nodes that match the filter terms, in the order in which they were named."""
     if not terms:  # Avoids importing the views, which takes longer than querying the nodes.
@@ -181,7 +180,7 @@ async def _select_named(
     locator = _parse_filter(verb, terms)
     named, missed = await resolve_targets(resolver, verb, names, away_hint=away_hint)
     selection = Selection(sorted(_apply_filter(named, locator), key=named.index), missed)
-    await _check_selection(resolver, verb, words, selection, _Candidates(named), locator, confirm_with)
+    await _check_selection(resolver, verb, words, selection, _Candidates(named), locator, acts=acts)
     return selection
 
 
@@ -199,13 +198,14 @@ async def _check_selection(
     selection: Selection,
     candidates: _Candidates,
     locator: Locator,
-    confirm_with: Scope | None,
+    *,
+    acts: bool,
 ) -> None:
     """Prints warnings about the nodes that a filter selected or skipped, such as offline hosts.
 
-    Raises Fail if no node is selected, or if the user doesn't give a required confirmation.
+    Raises Fail if no node is selected.
     """
-    from tui.cli.host_filters import confirm_added_hosts, warn_of_unknown_exclusions
+    from tui.cli.host_filters import warn_of_unknown_exclusions
 
     if not selection.targets and not selection.missed:
         raise Fail(
@@ -214,10 +214,8 @@ async def _check_selection(
     offline_notice = candidates.offline_notice()
     if offline_notice:  # printed here, because a script gets no preview
         print_notice(f"{verb}: {offline_notice}")
-    if confirm_with is not None and any(map(is_term, words)):
+    if acts and any(map(is_term, words)):
         await warn_of_unknown_exclusions(resolver, verb, locator)
-        rows = [target.row.data for target in selection.targets if target.row]
-        confirm_added_hosts(confirm_with, verb, locator, rows)
     if candidates.elsewhere:
         print_notice(candidates.elsewhere)
 
@@ -260,7 +258,7 @@ async def means_all_hosts(resolver: TargetResolver, verb: str, mesh: str | None,
         logger.debug("`all` is the name of a host")
         return False
     if similar and acts:
-        # Up to 0.6.0 the word selected that host, like any prefix. A script must not start to act on all hosts.
+        # The word may be meant as a prefix of that host's name, and must then not select all hosts.
         raise Fail(
             USAGE,
             f"{verb} {ALL_HOSTS}: this is also the beginning of {some_names(similar)}; "
@@ -349,7 +347,7 @@ async def _find_candidates(
     meshes = await _meshes_to_search(client, verb, named_mesh, in_all_meshes=in_all_meshes)
     response = await client.nodes_response(named_mesh)
     rows = [row for row in map(decode_node, response["rows"]) if row.mesh in meshes and row.state]
-    selectable = _selectable_rows(resolver, rows, locator, hosts_only)
+    selectable = _selectable_rows(rows, locator, hosts_only)
 
     offline = []
     away = response.get("away")  # the count and names of offline nodes
@@ -380,7 +378,7 @@ def _matching_hosts(
     """Returns a target for each host among `rows` that matches the filter."""
     from tui.ops.sender import target_of
 
-    hosts = _selectable_rows(resolver, rows, locator, hosts_only=True)
+    hosts = _selectable_rows(rows, locator, hosts_only=True)
     matching_ids = {node.id for node in _matching(hosts, locator)}
     return [target_of(row, client) for row in rows if row.id in matching_ids]
 
@@ -405,19 +403,14 @@ def _mesh_and_name(target: Target) -> tuple[str, str]:
     return target.mesh, target.name
 
 
-def _selectable_rows(
-    resolver: TargetResolver, rows: Sequence[ListedNode], locator: Locator, hosts_only: bool
-) -> list[ListedNode]:
+def _selectable_rows(rows: Sequence[ListedNode], locator: Locator, hosts_only: bool) -> list[ListedNode]:
     """Returns the rows that a filter may select.
 
     `hosts_only` excludes workstations, and also consoles unless the filter has a condition on `kind`.
     """
-    from tui.client.workstations import Workstations
-
     if not hosts_only:
         return list(rows)
-    workstations = Workstations(resolver.home)
-    remaining = [row for row in rows if not workstations.has(row)]
+    remaining = [row for row in rows if not may_be_workstation(row)]
     if any(term.column == "kind" for term in locator.terms):
         return remaining
     return [row for row in remaining if row.kind != CONSOLE]
@@ -466,7 +459,7 @@ async def other_meshes_hint(
     listed = await resolver.rows(await resolver.primary_client())
     rows = [row for row in listed if row.mesh not in meshes and row.state]
     names_by_mesh: dict[str, list[str]] = {}
-    for node in _matching(_selectable_rows(resolver, rows, locator, hosts_only), locator):
+    for node in _matching(_selectable_rows(rows, locator, hosts_only), locator):
         if node.id not in named_ids:
             names_by_mesh.setdefault(node.mesh, []).append(node.name)
     if not names_by_mesh:

@@ -11,11 +11,12 @@ from typing import TYPE_CHECKING
 import click
 
 from agent.core.formatting import UNKNOWN, age, countdown, date, finite_number, moment
-from agent.core.safe_text import clean, pad, width
+from agent.core.safe_text import pad, width
 from agent.views.glyphs import UNICODE
 from agent.views.node_causes import plain_reason
 from agent.views.plain_text import table_sentence
 from discovery.lifecycle import CauseCode
+from discovery.text import clean
 from tui.cli.common import is_terminal
 
 if TYPE_CHECKING:
@@ -142,7 +143,7 @@ def row_note(row: NodeRow) -> str:
     if node.orders:
         notes.append(row.orders_text)
     if node.incompatible:
-        notes.append("runs an incompatible version: upgrade the older side")
+        notes.append("runs an incompatible version")
     return "; ".join(notes)
 
 

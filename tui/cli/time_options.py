@@ -16,18 +16,14 @@ F = TypeVar("F", bound=Callable[..., Any])
 TIME_HELP = 'TIME is a time such as 12:03 or "2026-01-31 08:30", or an age such as 40m.'
 
 
-def time_option(
-    name: str, about: str, default: str | None = None, *, reads_variable: bool = True
-) -> Callable[[F], F]:
+def time_option(name: str, about: str, default: str | None = None) -> Callable[[F], F]:
     """Returns a click option that parses a time to Unix milliseconds by the local clock. Its value is None if omitted.
 
-    `default` only appears in the help. Set `reads_variable=False` when adding the option to a released command, because
-    a script may have set QD_SINCE for another command.
+    `default` only appears in the help.
     """
     return click.option(
         f"--{name}",
         callback=_parse_time,
-        envvar=f"QD_{name.upper()}" if reads_variable else None,
         metavar="TIME",
         help=f"{about}. {TIME_HELP}" + (f" Default: {default}." if default else ""),
     )

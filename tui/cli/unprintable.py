@@ -6,7 +6,7 @@ import codecs
 import io
 import sys
 
-from agent.process.host_text import host_text, is_text
+from discovery.text import os_text
 
 
 def replace_unprintable() -> None:
@@ -21,4 +21,4 @@ def _replacement(error: UnicodeError) -> tuple[str, int]:
     if not isinstance(error, UnicodeEncodeError):
         raise error
     lacking = error.object[error.start : error.end]
-    return "".join("?" if is_text(char) else host_text(char) for char in lacking), error.end
+    return "".join("?" if os_text(char) == char else os_text(char) for char in lacking), error.end

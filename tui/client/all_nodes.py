@@ -11,8 +11,7 @@ from agent.core.api.lists import Row
 from agent.core.api.nodes import NODES, RESOLVE, NodesRequest, NodesResponse, ResolvedNode, ResolveRequest
 from agent.core.api.watch import WATCH, WatchFrame, WatchRequest
 from agent.core.lists.nodes import ListedNode, decode_node
-from discovery.errors import Refused, Unreachable
-from discovery.levels import too_old
+from discovery.errors import Unreachable
 
 if TYPE_CHECKING:
     from tui.client.client import Client
@@ -29,10 +28,7 @@ async def all_nodes(client: Client, mesh: str | None = None, *, away: bool = Tru
     Raises Refused `unknown_mesh` if the agent doesn't know `mesh`.
     """
     parts = await client.parts(NODES, NodesRequest(mesh=mesh, all=away))
-    rows: list[Row] = []
-    for part in parts:
-        rows += map(complete_row, part.get("rows") or [])
-    return {**parts[-1], "rows": rows}
+    return {**parts[-1], "rows": [row for part in parts for row in part["rows"]]}
 
 
 async def list_all_nodes(client: Client, mesh: str | None = None) -> list[ListedNode]:
@@ -63,28 +59,7 @@ async def resolve_missing(client: Client, text: str) -> ResolvedNode:
 
     Raises Refused with the code `unknown`, `ambiguous` or `alive`.
     """
-    node = await client.ask(RESOLVE, ResolveRequest(name=text, missing=True))
-    if "incarnation" not in node:
-        # An agent without support for `missing` omits this key.
-        raise Refused("unknown_method", too_old(client.name))
-    return node
-
-
-def complete_row(row: Row) -> Row:
-    """Returns a node row with defaults for the keys that older agents don't send."""
-    if "away" not in row:
-        # In the rows of such an old agent, `host` was not the hostname.
-        row = {**row, "host": None, "os": None, "uptime_ms": None, "away": False}
-    return {
-        "workstation": None,
-        "level": None,
-        "max_role": None,
-        "restriction": None,
-        "read_only": False,
-        "behind_nat": None,
-        "causes": None,
-        **row,
-    }
+    return await client.ask(RESOLVE, ResolveRequest(name=text, missing=True))
 
 
 def has_left(row: Row) -> bool:

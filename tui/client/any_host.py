@@ -116,6 +116,7 @@ async def attach_any(
     *,
     origin: Origin = Origin.STORED,
     has_partial_view: bool = False,
+    for_upgrade: bool = False,
     relay: Relay | None = None,
     on_greeting: Callable[[], None] = lambda: None,
 ) -> HostClient:
@@ -123,7 +124,8 @@ async def attach_any(
 
     If `meshes` isn't empty, the host must belong to one of them. The host's node list updates this machine's known
     hosts, unless `has_partial_view` says that the list may be incomplete. `on_greeting` is called when an agent
-    has responded, before the login. `origin` says where `hosts` come from.
+    has responded, before the login. `origin` says where `hosts` come from. A host that is too old for this program
+    counts as a rejected login, unless `for_upgrade` is set.
 
     If no route works, raises Refused if a host rejected the login, and else HostsUnreachable, whose message ends
     with `advice` if given.
@@ -150,6 +152,8 @@ async def attach_any(
             is_wanted_mesh = not meshes or client.mesh in meshes
             if is_wanted_mesh:
                 await _verify_mesh(home, client)
+            if is_wanted_mesh and not for_upgrade:
+                await client.require_supported()
             if is_wanted_mesh and not has_partial_view:
                 await _store_known_hosts(home, client)
         except QuarterdeckError as error:
@@ -265,7 +269,7 @@ async def _list_nodes(
 
 
 async def _removed_ids(client: HostClient) -> list[str]:
-    """Returns the ids of the nodes that the mesh has forgotten or locked out. Agents before 0.7.0 report none."""
+    """Returns the ids of the nodes that the mesh has forgotten or locked out."""
     from agent.core.lists.listing import Query
     from agent.core.lists.operators import OPERATORS
 

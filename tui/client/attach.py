@@ -17,7 +17,7 @@ from tui.client.attach_meshes import as_multi_mesh, attach_configured, switch_to
 from tui.client.client import Client, PrintLine
 from tui.client.connect import LOCAL_TIMEOUT_S, attach_address
 from tui.client.mesh_agent import attach_agent, first_local_agent, start_command
-from tui.client.mesh_config import MeshConfig, local_agents, meshes_with_hosts
+from tui.client.mesh_config import MeshConfig, local_agents
 from tui.client.mesh_dialer import MeshDialer
 from tui.client.multi_mesh import MultiMeshClient
 from tui.client.reconnect import retry_while_updating
@@ -179,7 +179,7 @@ async def _attach_known_host(
 
     matches = [host for host in KnownHosts(home).all() if host.listed and via in (host.name, host.id)]
     if len(matches) != 1:
-        if via in meshes_with_hosts(home):
+        if via in KnownHosts(home).meshes():
             return await attach_agent(home, via, operator_key, print_line)
         return None
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Iterator, Sequence
 from typing import TYPE_CHECKING, Self, TypeVar, cast
 
 import msgspec
@@ -30,7 +30,7 @@ from agent.core.api.operations import CHALLENGE, OP, Challenge, OpRequest, OpRes
 from agent.core.api.watch import WATCH, WatchFrame, WatchRequest
 from agent.core.lists.chains import CHAINS
 from agent.core.lists.list_spec import ListSpec, R, Row
-from agent.core.lists.listing import Listing, Note, Query
+from agent.core.lists.listing import Listing, Query
 from agent.core.lists.nodes import ListedNode, decode_node
 from agent.core.lists.services import SERVICES
 from agent.core.unanswered import Unanswered
@@ -38,9 +38,9 @@ from agent.mesh.network.link_silence import wait_until_silent
 from agent.process.home import RunEntry
 from discovery.errors import QuarterdeckError, Refused, RemoteError, Unreachable
 from discovery.identity import Identity, id_text
-from discovery.levels import LOCK_OUTS, SKIPPED_CHANGES, supports, too_old, with_upgrade_advice
 from discovery.links import Link, dial
 from discovery.rpc import Empty, Method, Request, Response, StreamMethod
+from discovery.versions import is_too_old, other_version
 
 logger = logging.getLogger(__name__)
 
@@ -150,6 +150,14 @@ class Client:
         """
         return await self.fetch(spec, query)
 
+    async def require_supported(
+        self, fix: str = "upgrade all hosts of its mesh together with `qd deploy`"
+    ) -> None:
+        """Closes the connection and raises Refused `old_build` if the agent is too old for this program."""
+        if is_too_old(self.hello):
+            await self.close()
+            raise Refused("old_build", f"{self.name}: runs a version that is too old for this qd; {fix}")
+
     async def log_in_again(self, keys: Identity, username: str) -> Link:
         """Opens a second connection to the same agent over the same route, logged in with `keys` as `username`."""
         return await dial(
@@ -186,11 +194,18 @@ class Client:
         return await self.link.call(method, request, timeout_s)
 
     async def ask(self, method: Method[Request, Response], request: Request) -> Response:
-        """Calls an RPC method like `call`. If the agent lacks the method, the error says that the agent is too old."""
-        try:
+        """Calls an RPC method like `call`. Raises Refused `old_build` if the agent lacks the method."""
+        with self._reporting_other_version():
             return await self.call(method, request)
+
+    @contextlib.contextmanager
+    def _reporting_other_version(self) -> Iterator[None]:
+        try:
+            yield
         except Refused as error:
-            raise with_upgrade_advice(error, self.name, error.code) from None
+            if error.code == "unknown_method":
+                raise Refused("old_build", other_version(self.name)) from None
+            raise
 
     async def nodes_response(self, mesh: str | None = None) -> NodesResponse:
         """Returns the node list. Raises Refused `unknown_mesh` if the agent doesn't know `mesh`."""
@@ -226,26 +241,21 @@ class Client:
     async def fetch(self, spec: ListSpec[R], query: Query | None = None) -> Listing[R]:
         """Returns the rows of the list that `spec` declares (such as disks), and which nodes didn't respond.
 
-        Fields that an older agent omits get defaults. Raises Refused `unknown_mesh` if the agent can't query the mesh.
+        Raises Refused `unknown_mesh` if the agent can't query the mesh.
         """
         query = query or Query()
         row_defaults: Row = {}
         if spec.other_meshes is None:  # agents serve this list only for their own mesh
             self._check_mesh(query.mesh)
             row_defaults["mesh"] = self.mesh
-        if query.skip and not supports(self.hello, SKIPPED_CHANGES):
-            raise Refused("old_build", too_old(self.name, to="skip rows"))
 
         parts = await self._request_list(spec, query)
         # The extra, empty chunk records which agent responded.
         listing = _join_parts([*parts, {"rows": [], "answered_by": self.name}])
-        # An older agent can't collect the operator keys from each host, so note that they are missing.
-        if spec.name == "operators" and query.all and not supports(self.hello, LOCK_OUTS):
-            listing.notes.append(Note(self.name, too_old(to="ask the hosts for their keys")))
 
         rows = listing.rows
         if query.nodes is not None and "node_id" in spec.fields:
-            # Agents of 0.3.0 ignore the node filter in some lists.
+            # Agents return some lists, such as the alerts, for the whole mesh.
             rows = [row for row in rows if row.get("node_id") in query.nodes]
         listing.rows = [spec.complete({**row_defaults, **row}) for row in rows]
         return listing.of_type(spec.row)
@@ -415,9 +425,8 @@ class Client:
                 for line in _lines(message):
                     yield line
         except Refused as error:
-            has_no_service_logs = error.code in ("unknown_method", "login")
-            if unknown_daemon is not None and has_no_service_logs:
-                # An old agent has only daemons, so the first error is the relevant one.
+            if unknown_daemon is not None and error.code == "login":
+                # This login may read only the logs of daemons, so the first error is the relevant one.
                 error = unknown_daemon
             raise await self.with_suggestion(error, daemon, node) from error
 
@@ -578,11 +587,10 @@ class Client:
         items = self.link.stream(method, request)
         watchdog = asyncio.create_task(self._close_when_silent())
         try:
-            async with contextlib.aclosing(items):
-                async for item in items:
-                    yield item
-        except Refused as error:
-            raise with_upgrade_advice(error, self.name, error.code) from None
+            with self._reporting_other_version():
+                async with contextlib.aclosing(items):
+                    async for item in items:
+                        yield item
         finally:
             watchdog.cancel()
 
@@ -604,10 +612,7 @@ class Client:
 
 
 def _lines(message: LogMessage) -> list[SentLine]:
-    """Returns the log lines in one stream message.
-
-    A message has either a batch of lines or, as in 0.2.0, a single line.
-    """
+    """Returns the log lines in one stream message, which has either a batch of lines or a single line."""
     if "lines" in message:
         return _rows(message["lines"])
     return [cast("SentLine", message)]

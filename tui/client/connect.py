@@ -59,11 +59,17 @@ class LocalClient(Client):
 
 
 async def attach_entry(
-    home: Home, entry: RunEntry, operator_key: Path | None = None, timeout_s: float | None = None
+    home: Home,
+    entry: RunEntry,
+    operator_key: Path | None = None,
+    timeout_s: float | None = None,
+    *,
+    for_upgrade: bool = False,
 ) -> Client:
     """Connects to a local agent.
 
-    Logs in with the client key in `home` if that exists, otherwise with an operator's key.
+    Logs in with the client key in `home` if that exists, otherwise with an operator's key. Raises Refused
+    `old_build` if the agent is too old for this program, unless `for_upgrade` is set.
     """
     pub = base64.b64decode(entry.pub)
     if home.client_key_file.exists():
@@ -76,7 +82,10 @@ async def attach_entry(
         user = "op"
     logger.debug("local agent %s: logging in at %s as %s", entry.name, entry.addr, user)
     link, hello = await _open(entry.host_port, keys, user, pub, timeout_s or LOCAL_TIMEOUT_S, is_local=True)
-    return LocalClient(link, hello, entry, home, operator_key)
+    client = LocalClient(link, hello, entry, home, operator_key)
+    if not for_upgrade:
+        await client.require_supported(f"stop its process, {entry.pid}, and start the agent again")
+    return client
 
 
 async def attach_address(
@@ -115,6 +124,7 @@ async def attach_address(
         print_line(
             f"{addr_text(addr)}: first connection; its host key {pub_fingerprint(host_key)} is stored in {pins.path}"
         )
+    await client.require_supported()
     return client
 
 

@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from agent.core.lists.checks import CHECKS, COMMAND, DISABLED, DOWN, NO_AGGREGATOR, CheckHost, ListedCheck
+from agent.core.lists.checks import CHECKS, COMMAND, DOWN, NO_AGGREGATOR, CheckHost, ListedCheck
 from agent.core.lists.failures import FAILURES, ListedFailure
 from agent.core.lists.list_spec import Row
 from agent.core.lists.listing import NO_OUTAGES, Listing, Note, Query
 from agent.core.unanswered import is_mesh_source, mesh_source
-from discovery.errors import QuarterdeckError, Refused
+from discovery.errors import QuarterdeckError
 
 if TYPE_CHECKING:
     from tui.client.client import Client
@@ -44,15 +44,12 @@ async def _fetch_outages(client: Client, query: Query) -> Listing:
 
     If the request fails, returns a note instead of raising, so that the other failures can still be shown.
     """
-    # Without `brief`, an old aggregator returns its checks with no history, which `omission_notes` detects.
     request = Query(mesh=query.mesh, nodes=query.nodes, recovered=True)
     try:
         async with asyncio.timeout(OUTAGES_TIMEOUT_S):
             checks = await client.fetch(CHECKS, request)
     except (QuarterdeckError, TimeoutError) as error:
         logger.debug("the outages of checks can't be listed: %r", error)
-        if isinstance(error, Refused) and error.code in ("unknown_method", "old_build"):
-            return Listing()  # that version has no checks
         return Listing(notes=[_omission_note(client.name, str(error) or "no response")])
     rows = [row for check in CHECKS.typed_rows(checks.rows) for row in outage_rows(check)]
     selected = [row for row in rows if query.nodes is None or row["node_id"] in query.nodes]
@@ -67,11 +64,8 @@ def omission_notes(checks: Listing[ListedCheck]) -> Iterator[Note]:
         if is_mesh_source(note.node):  # that mesh denies access to its checks
             yield Note(note.node, note.text, NO_OUTAGES)
     for check in CHECKS.typed_rows(checks.rows):
-        mesh = mesh_source(check.mesh or "")
         if check.reason == NO_AGGREGATOR:
-            yield _omission_note(mesh, "no host that stores them responds")
-        elif check.history is None and check.state != DISABLED:
-            yield _omission_note(mesh, "a host is older than 0.7.0; upgrade it with `qd deploy`")
+            yield _omission_note(mesh_source(check.mesh or ""), "no host that stores them responds")
 
 
 def _omission_note(source: str, reason: str) -> Note:
@@ -84,7 +78,7 @@ def outage_rows(check: ListedCheck) -> Iterator[Row]:
     The rows of a check of an external address name no host, because the probing hosts haven't failed.
     """
     history = check.history
-    if history is None or history.now_ms is None:  # from an aggregator before 0.7.0
+    if history is None or history.now_ms is None:
         return
     for change in history.changes:
         if change.state != DOWN:

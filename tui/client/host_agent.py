@@ -42,9 +42,12 @@ async def attach_to_host(folder: Path = SOCKETS) -> Client | None:
     for path in paths:
         logger.debug("trying the agent socket %s", path)
         try:
-            return await _attach(path)
+            client = await _attach(path)
         except (OSError, QuarterdeckError) as error:
             logger.debug("agent socket %s: skipped: %s", path, error)
+        else:
+            await client.require_supported()
+            return client
     return None
 
 

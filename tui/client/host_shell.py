@@ -24,7 +24,6 @@ from agent.core.settings.option_parsers import host_port
 from agent.process.home import Home, write_private
 from discovery.error_log import log_and_ignore
 from discovery.errors import LocalError, QuarterdeckError, Refused, RemoteError, Unreachable
-from discovery.levels import with_upgrade_advice
 from discovery.member import Addr, addr_text
 from discovery.sshkey import blob_of, fingerprint
 from tui.client import attach
@@ -41,7 +40,7 @@ logger = logging.getLogger(__name__)
 
 NO_SSHD = "no_sshd"
 """Error code of an agent that finds no sshd on 127.0.0.1. An sshd may still listen on the host's other addresses."""
-NO_TUNNEL_CODES = ("old_build", "in_update", "gone", NO_SSHD, READ_ONLY)
+NO_TUNNEL_CODES = ("in_update", "gone", NO_SSHD, READ_ONLY)
 """Error codes that rule out a tunnel through the mesh, but not a direct connection to the host's sshd."""
 CONNECT_TIMEOUT_S = 20.0
 DIRECT_TIMEOUT_S = 1.0
@@ -170,7 +169,7 @@ async def find_route(
 ) -> SshRoute:
     """Returns the ssh route to a node's host: direct if its sshd is reachable, otherwise through the mesh.
 
-    Raises Refused if the operator's role forbids a shell, or with the code `no_sshd`, `old_build` or `visitor`.
+    Raises Refused if the operator's role forbids a shell, or with the code `no_sshd` or `visitor`.
     Raises Unreachable if neither route works.
     """
     if attach.ssh_session_client is not None:
@@ -269,18 +268,12 @@ async def _direct_route(
 
 async def open_sshd_tunnel(client: Client, node: str) -> Tunnel:
     """Opens a tunnel through the mesh to the sshd of a node's host. Raises Refused or Unreachable."""
-    try:
-        return await client.link.tunnel(CONNECT, TargetRequest(target=node), CONNECT_TIMEOUT_S)
-    except Refused as error:
-        raise with_upgrade_advice(error, client.name) from error
+    return await client.link.tunnel(CONNECT, TargetRequest(target=node), CONNECT_TIMEOUT_S)
 
 
 async def _sshd_key(client: Client, node: str) -> tuple[str, int]:
     """Returns the host key and the port of a node's sshd, as the node reports them."""
-    try:
-        response = await client.ask(SSHD, TargetRequest(target=node))
-    except Refused as error:
-        raise with_upgrade_advice(error, client.name) from error
+    response = await client.ask(SSHD, TargetRequest(target=node))
     key = response.get("key")
     port = response.get("port")
     if not isinstance(key, str) or len(key.split()) != 2 or not isinstance(port, int):

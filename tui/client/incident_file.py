@@ -5,10 +5,8 @@ These files are untrusted input, so their size is limited and their contents are
 
 from __future__ import annotations
 
-import codecs
 import gzip
 import logging
-import re
 import zlib
 from pathlib import Path
 from typing import NamedTuple
@@ -17,6 +15,7 @@ import msgspec
 
 from agent.core.ops.operator_lines import parse_operators
 from agent.process.home import Home
+from agent.process.system.textfiles import decode_text
 from discovery import sshsig
 from discovery.error_log import log_and_ignore
 from discovery.errors import LocalError, Refused
@@ -97,11 +96,12 @@ def _unpack(path: Path) -> tuple[Head, bytes]:
 
     # A browser or email client may have decompressed the file. `_gunzip` reports an empty file as truncated.
     data = _gunzip(path, packed) if packed.startswith(GZIP_MAGIC) or not packed else packed
-    # An editor may have saved the file with another encoding or line ending. The contents are one line.
-    if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        data = data.decode("utf-16", "replace").encode()
+    try:
+        text = decode_text(data)
+    except ValueError as error:
+        raise LocalError(f"{path}: not an incident file, or {error}") from error
 
-    line, *rest = re.split(rb"[\r\n]", data.removeprefix(codecs.BOM_UTF8).strip(), maxsplit=1)
+    line, *rest = text.encode().strip().split(b"\n", maxsplit=1)
     try:
         head = msgspec.json.decode(line[:HEAD_MAX_BYTES], type=Head)
     except (msgspec.DecodeError, UnicodeError, RecursionError) as error:

@@ -9,20 +9,19 @@ import os
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from agent.core.api.nodes import Hello
-from agent.core.lists.nodes import ListedNode
 from agent.core.rights import ADMIN
 from agent.process.home import Home, RunEntry
 from agent.process.home.hanging import Hanging, hanging_text, is_hanging, is_stopped
 from agent.process.home.host_home import GROUP, SOCKETS, deployed_home, service_command
 from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError, Refused, RemoteError, Unreachable
-from discovery.levels import LEVEL, level_of
+from discovery.versions import runs_this_version
 from tui.client.client import Client, PrintLine
 from tui.client.connect import BUSY_TIMEOUT_S, LOCAL_TIMEOUT_S, attach_entry
-from tui.client.mesh_config import local_agents, meshes_with_hosts
+from tui.client.mesh_config import local_agents
 from tui.client.mesh_requests import cancel_all
 from tui.keys.known_agents import KnownAgents
+from tui.keys.known_hosts import KnownHosts
 
 logger = logging.getLogger(__name__)
 
@@ -44,7 +43,7 @@ async def attach_agent(
     meshes, through which the connection can be relayed. `on_greeting` is called when a known host first responds.
     """
     entries = local_agents(home, mesh)
-    deployed = meshes_with_hosts(home)
+    deployed = KnownHosts(home).meshes()
     has_only_remote_agents = mesh in deployed and all(entry.mesh != mesh for entry in entries)
     if not entries or has_only_remote_agents:
         logger.debug("mesh %s: no local agent; looking for a host", mesh or "(any)")
@@ -67,7 +66,7 @@ async def attach_agent(
     )
     if client.mesh in deployed:
         client = await _switch_if_cut_off(home, client, operator_key)
-    return await _switch_to_newest(home, client, operator_key)
+    return await _prefer_this_version(home, client, operator_key)
 
 
 async def _attach_non_local(
@@ -93,7 +92,7 @@ async def _attach_non_local(
     client = await attach_nearby(home, mesh, operator_key, print_line, relay, on_greeting)
     if client is None:
         return None
-    return await _switch_to_newest(home, client, operator_key)
+    return await _prefer_this_version(home, client, operator_key)
 
 
 def _require_joined(home: Home, mesh: str) -> None:
@@ -111,13 +110,12 @@ async def _switch_if_cut_off(home: Home, client: Client, operator_key: Path | No
     If no host responds, returns `client`. That client is marked read-only unless its agent still lists a running host.
     """
     from tui.client.any_host import attach_any
-    from tui.client.nearby_agents import hosts_of
 
     try:
         if await reaches_a_host(client):
             return client
         logger.debug("local agent %s reaches no host; connecting to a host instead", client.name)
-        host = await attach_any(home, hosts_of(home, client.mesh), operator_key, {client.mesh})
+        host = await attach_any(home, KnownHosts(home).of(client.mesh), operator_key, {client.mesh})
     except QuarterdeckError as error:
         logger.debug("staying with local agent %s: %s", client.name, error)
         # A host that the agent lists as running may only be slow.
@@ -128,52 +126,41 @@ async def _switch_if_cut_off(home: Home, client: Client, operator_key: Path | No
     return host
 
 
-async def _switch_to_newest(home: Home, client: Client, operator_key: Path | None) -> Client:
-    """Replaces `client` with a client of a host that runs a newer version, if any responds.
+async def _prefer_this_version(home: Home, client: Client, operator_key: Path | None) -> Client:
+    """Replaces a client whose agent runs another version with a client of an upgraded host, if one responds.
 
-    An older agent may be unable to parse the current spec, and would then wrongly report that everything is healthy.
+    That agent may be unable to parse the active spec, and would then wrongly report that everything is healthy.
     """
-    if level_of(client.hello) >= LEVEL:
+    if runs_this_version(client.hello):
         return client
     try:
-        candidate = await _attach_newer_host(home, client, operator_key)
+        upgraded = await _attach_upgraded_host(home, client, operator_key)
     except QuarterdeckError as error:
-        logger.debug("agent %s is outdated, but no newer host responds: %s", client.name, error)
+        logger.debug("agent %s runs another version, but no upgraded host responds: %s", client.name, error)
         return client
-    if candidate is None:
+    if upgraded is None:
         return client
-    if level_of(candidate.hello) <= level_of(client.hello):
-        await candidate.close()
-        return client
-    logger.debug("switching from agent %s to %s, which runs a newer version", client.name, candidate.name)
+    logger.debug("switching from agent %s to %s, which runs this version", client.name, upgraded.name)
     await client.close()
-    return await _switch_to_newest(home, candidate, operator_key)
+    return upgraded
 
 
-async def _attach_newer_host(home: Home, client: Client, operator_key: Path | None) -> Client | None:
-    """Connects to a host that may run a newer version than the agent of `client`. Returns None if no such host is known."""
+async def _attach_upgraded_host(home: Home, client: Client, operator_key: Path | None) -> Client | None:
+    """Connects to a host that runs this version and accepts admin commands. Returns None if no such host is known."""
     from tui.client.any_host import attach_any
-    from tui.client.nearby_agents import hosts_of
 
-    ids = {row.id for row in await client.nodes(client.mesh) if _may_be_newer(row, client.hello)}
+    ids = {
+        row.id
+        for row in await client.nodes(client.mesh)
+        if row.is_host and row.is_up and row.max_role in (None, ADMIN) and runs_this_version(row.data)
+    }
     entries = [entry for entry in home.running() if entry.id in ids]
     if entries:
         return await attach_entry(home, entries[0], operator_key)
-    hosts = [host for host in hosts_of(home, client.mesh) if host.id in ids]
+    hosts = [host for host in KnownHosts(home).of(client.mesh) if host.id in ids]
     if hosts:
         return await attach_any(home, hosts, operator_key, {client.mesh})
     return None
-
-
-def _may_be_newer(row: ListedNode, hello: Hello) -> bool:
-    """Returns True if `row` is a running host that accepts admin commands, and may run a newer version than the agent
-    that sent `hello`."""
-    if not (row.is_host and row.is_up):
-        return False
-    if "level" not in row.data:
-        # An agent before 0.4.0 shows no versions, and it shows a host with a `max_role` as cordoned.
-        return row.build != hello.get("build") and not row.cordoned
-    return level_of(row.data) > level_of(hello) and row.max_role in (None, ADMIN)
 
 
 async def reaches_a_host(client: Client) -> bool:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from agent.process.home import Home, RunEntry
-from tui.keys.known_agents import KnownAgents
 from tui.keys.known_hosts import KnownHosts
 
 
@@ -35,7 +34,7 @@ def read_mesh_config(home: Home) -> MeshConfig:
     forgotten = KnownHosts(home).forgotten_meshes()
     return MeshConfig(
         local=tuple(dict.fromkeys(entry.mesh for entry in local_agents(home))),
-        deployed=tuple(mesh for mesh in meshes_with_hosts(home) if mesh not in forgotten),
+        deployed=tuple(mesh for mesh in KnownHosts(home).meshes() if mesh not in forgotten),
         forgotten=tuple(forgotten),
         joined=tuple(home.meshes()),
     )
@@ -51,21 +50,9 @@ def local_agents(home: Home, mesh: str | None = None) -> list[RunEntry]:
     permanent = [entry for entry in entries if not entry.ends_with_console]
     if len(permanent) == len(entries):
         return entries
-    reachable_without_console = {*meshes_with_hosts(home), *(entry.mesh for entry in permanent)}
+    reachable_without_console = {*KnownHosts(home).meshes(), *(entry.mesh for entry in permanent)}
     if not reachable_without_console:
         return entries
     if mesh is None or mesh in reachable_without_console:
         return permanent
     return [entry for entry in entries if entry in permanent or entry.mesh == mesh]
-
-
-def meshes_with_hosts(home: Home) -> list[str]:
-    """Returns the sorted names of the meshes in which this machine knows at least one host."""
-    with_known_hosts = KnownHosts(home).meshes()
-    # Hosts that version 0.3.0 deployed are stored only as pinned keys and seed addresses.
-    others = [mesh for mesh in home.meshes() if mesh not in with_known_hosts]
-    if not others or not KnownAgents(home).addresses():
-        return with_known_hosts
-    from tui.client.nearby_agents import hosts_of
-
-    return sorted([*with_known_hosts, *(mesh for mesh in others if hosts_of(home, mesh))])

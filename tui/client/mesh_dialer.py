@@ -12,7 +12,7 @@ from agent.process.home import Home
 from discovery.errors import QuarterdeckError, Refused, Unreachable
 from tui.client.client import Client, PrintLine
 from tui.client.mesh_agent import attach_agent, first_local_agent
-from tui.client.mesh_config import MeshConfig, local_agents, meshes_with_hosts, read_mesh_config
+from tui.client.mesh_config import MeshConfig, local_agents, read_mesh_config
 from tui.keys.known_hosts import KnownHost, KnownHosts
 
 logger = logging.getLogger(__name__)
@@ -39,9 +39,7 @@ class MeshDialer:
         return read_mesh_config(self._home)
 
     def known_hosts(self, mesh: str) -> list[KnownHost]:
-        from tui.client.nearby_agents import hosts_of
-
-        return hosts_of(self._home, mesh)
+        return KnownHosts(self._home).of(mesh)
 
     async def connect(self, mesh: str, open_clients: OpenClients) -> Client:
         """Connects to a node of `mesh`.
@@ -50,7 +48,7 @@ class MeshDialer:
         """
         self.greeted.discard(mesh)
         has_local_agent = any(entry.mesh == mesh for entry in local_agents(self._home, mesh))
-        if not has_local_agent and mesh not in meshes_with_hosts(self._home):
+        if not has_local_agent and mesh not in KnownHosts(self._home).meshes():
             logger.debug("mesh %s: no local agent or known host; looking it up in the directory", mesh)
             return await self._connect_by_directory(mesh, open_clients)
         client = await attach_agent(

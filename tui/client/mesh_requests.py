@@ -31,14 +31,11 @@ class MeshResponses(Generic[T]):
     pending: list[str] = field(default_factory=list)
 
     def missing(self) -> Unanswered:
-        """Returns the failed meshes, classified as unreachable, too old or refusing, for the warning below an
-        incomplete list."""
+        """Returns the failed meshes, classified as unreachable or refusing, for the warning below an incomplete list."""
         missing = Unanswered()
         for mesh, error in self.errors.items():
             if not isinstance(error, Refused):
                 missing.silent.add(mesh_source(mesh))
-            elif error.code == "unknown_method":
-                missing.old.add(mesh_source(mesh))
             else:
                 missing.refused[mesh_source(mesh)] = error
         return missing

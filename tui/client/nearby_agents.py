@@ -16,8 +16,7 @@ from typing import NamedTuple
 from agent.core.settings.config import resolve
 from agent.core.settings.options import AGENT_OPTIONS
 from agent.process.home import Home
-from discovery.error_log import log_and_ignore
-from discovery.errors import QuarterdeckError
+from discovery.errors import QuarterdeckError, Refused
 from discovery.identity import id_text, node_id
 from discovery.member import Addr, addr_text
 from tui.client.any_host import HostsUnreachable, attach_any
@@ -58,7 +57,7 @@ async def attach_nearby(
     If no agent is found, raises the connection error if the mesh has known hosts, and otherwise returns None.
     """
     failure: QuarterdeckError | None = None
-    hosts = [] if mesh is None else hosts_of(home, mesh)
+    hosts = [] if mesh is None else KnownHosts(home).of(mesh)
     if mesh is not None and hosts:
         try:
             return await attach_any(home, hosts, operator_key, {mesh}, relay=relay, on_greeting=on_greeting)
@@ -75,17 +74,7 @@ async def attach_nearby(
 
 def hosts_of(home: Home, mesh: str) -> list[KnownHost]:
     """Returns the hosts of `mesh` that are stored on this machine."""
-    known_hosts = KnownHosts(home).of(mesh)
-    if known_hosts:
-        return known_hosts
-    # `qd deploy` of 0.3.0 stored only a pinned key and a seed address for each host.
-    pinned = pinned_hosts(home)
-    if not pinned:
-        return []
-    from agent.mesh.admission.bootstrap import read_seeds
-
-    seeds = read_seeds(home, mesh)
-    return [host for host in pinned if host.addr in seeds]
+    return KnownHosts(home).of(mesh)
 
 
 def pinned_hosts(home: Home) -> list[KnownHost]:
@@ -124,8 +113,12 @@ async def _attach_pinned_or_announced(
         logger.debug("no usable operator key; not looking for remote agents")
         return None
 
-    with log_and_ignore(logger, "connecting to a pinned agent", QuarterdeckError):
+    try:
         return await attach_any(home, pinned_hosts(home), operator_key, wanted)
+    except QuarterdeckError as error:
+        if isinstance(error, Refused) and error.code == "old_build":
+            raise
+        logger.debug("connecting to a pinned agent failed: %s", error)
 
     if is_mdns_off(home):
         logger.debug("no pinned agent is usable, and mDNS is off")

@@ -8,9 +8,9 @@ import logging
 from collections.abc import Awaitable, Callable, Iterator
 from typing import TYPE_CHECKING, Literal
 
-from agent.core.safe_text import clean
 from discovery.backoff import Backoff
 from discovery.errors import QuarterdeckError, Refused, Unreachable
+from discovery.text import clean
 from tui.client.all_nodes import watch
 
 if TYPE_CHECKING:

@@ -18,7 +18,6 @@ import tempfile
 from collections.abc import Mapping, Sequence
 from typing import IO
 
-from agent.process.host_text import host_text
 from discovery.error_log import log_and_ignore
 from discovery.errors import Unreachable
 from discovery.member import Addr
@@ -143,7 +142,7 @@ class SshCarrier:
                     await asyncio.sleep(0)  # lets the timeout end a login that never stops printing
 
         errors.seek(0)
-        stderr = host_text(errors.read())
+        stderr = errors.read().decode(errors="backslashreplace")
         raise Unreachable(f"ssh {self._login.to}: {ssh_failure(stderr, stderr, self._jump).text}")
 
     def close(self) -> None:

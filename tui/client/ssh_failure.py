@@ -6,7 +6,7 @@ import re
 import shlex
 from typing import Literal, NamedTuple
 
-from agent.process.event_log import without_controls
+from discovery.text import clean
 
 Cause = Literal["denied", "host_key", "dropped", "unreachable"]
 """The category of an ssh failure.
@@ -130,7 +130,7 @@ def changed_host_key(stderr: str) -> str:
     fix = "remove the old one with `ssh-keygen -R HOST`"
     if location:
         fix = f"delete line {location[2]} of {location[1]}"
-    return without_controls(f"an ssh host key along the route has changed: {WHY_CHANGED}, {fix}")
+    return clean(f"an ssh host key along the route has changed: {WHY_CHANGED}, {fix}")
 
 
 def changed_key_text(host: str, file: str, fingerprint: str) -> str:
@@ -139,7 +139,7 @@ def changed_key_text(host: str, file: str, fingerprint: str) -> str:
     if file.startswith("/etc/"):
         remove += " as root"
     new = f" to {fingerprint}" if fingerprint else ""
-    return without_controls(
+    return clean(
         f"the ssh host key of {host} has changed{new}: {WHY_CHANGED}, run {remove}, and log in once with ssh"
     )
 
@@ -154,7 +154,7 @@ def reject_changed_key_options(checking: str) -> tuple[str, ...]:
 
 def last_line(text: str) -> str:
     """Returns the last non-empty line of a program's output, sanitized and shortened for use in an error message."""
-    lines = [without_controls(line).strip() for line in text.splitlines() if line.strip()]
+    lines = [clean(line).strip() for line in text.splitlines() if line.strip()]
     if not lines:
         return ""
     shortened = lines[-1][:ERROR_TEXT_MAX]

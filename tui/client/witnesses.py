@@ -122,8 +122,8 @@ class Witnesses:
     async def _ask_witnesses(self, witnesses: Sequence[KnownHost], votes: Votes) -> None:
         """Adds to `votes` until the result is certain, or no further witness responds.
 
-        A witness has no vote if it is unreachable, refuses the login, or is older than 0.7.0. Otherwise an outage
-        would keep the operator from adding a contact.
+        A witness has no vote if it is unreachable or refuses the login. Otherwise an outage would keep the operator
+        from adding a contact.
         """
         evidence = await request_proof(self._client.link)
         keys = await login_keys(self._home, self._operator_key)

@@ -9,11 +9,9 @@ from agent.views.audit import Audit
 from agent.views.daemons import Daemons
 from agent.views.fleet import Fleet
 from agent.views.glyphs import Glyphs
-from agent.views.node_row import NodeRow
 from agent.views.registry import VIEWS
 from agent.views.tabs import TABS
 from tui.client.session import Session
-from tui.client.workstations import Workstations
 from tui.console.clock import Clock
 from tui.console.keymap import Keymap, key_sign
 from tui.console.last_used import LastUsed
@@ -91,11 +89,6 @@ class ConsoleContext:
     def mesh_option(self, mesh: str) -> str:
         """Returns ` --mesh NAME` for a suggested `qd` command, or nothing if there is only one mesh."""
         return f" --mesh {mesh}" if len(self.fleet.meshes()) > 1 else ""
-
-    def workstation_filter(self) -> Callable[[NodeRow], bool]:
-        """Returns a predicate that is true for the rows of operators' workstations."""
-        workstations = Workstations(getattr(self.options.spawner, "home", None))
-        return lambda row: workstations.has(row.fields)
 
     def show_status(self, text: str, role: str = "text", duration_s: float = STATUS_DURATION_S) -> None:
         self.post(ShowStatus(text, role, duration_s))

@@ -7,12 +7,12 @@ import sys
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from agent.core.safe_text import clean
 from agent.core.settings.option_parsers import host_port
 from agent.views.node_row import NodeRow
 from agent.views.registry import VIEWS
 from agent.views.table import Table
 from discovery.errors import LocalError
+from discovery.text import clean
 from tui.console.context import ConsoleContext
 from tui.console.keymap import Action
 from tui.console.navigator import Navigator

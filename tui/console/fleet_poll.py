@@ -11,11 +11,10 @@ from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
 from textual.widget import Widget
 
 from agent.core.lists.listing import PENDING, Listing
-from agent.core.safe_text import clean
 from agent.views.polled_rows import PolledRows, ReportedRow
 from discovery.error_log import log_error
 from discovery.errors import QuarterdeckError, Refused
-from discovery.levels import too_old
+from discovery.text import clean
 from tui.console.context import ConsoleContext
 
 if TYPE_CHECKING:
@@ -116,18 +115,13 @@ class FleetPoll(Poll, Generic[Response]):
         """Why the last request failed. Empty unless the state is ERROR."""
         self._prepare = prepare
         self._partial_task: asyncio.Task[None] | None = None
-        self._outdated_client: Client | None = None
-        """The client of an agent that lacks the method. Only `at_once` retries it."""
 
     def beat(self, at_once: bool = False) -> None:
         """Sends a request if one is due and the view is on screen. `at_once` ignores the interval."""
         client = self.ctx.session.client
         if client is None or not self._view.display:
             return
-        if at_once:
-            self.run(0.0, lambda: self._poll_once(client))
-        elif client is not self._outdated_client:
-            self.run(EVERY_S * self.beats, lambda: self._poll_once(client))
+        self.run(0.0 if at_once else EVERY_S * self.beats, lambda: self._poll_once(client))
 
     def show_partial(self, response: Response) -> None:
         """Shows the rows received so far, while slower meshes are still pending."""
@@ -184,16 +178,11 @@ class FleetPoll(Poll, Generic[Response]):
                 await asyncio.sleep(BATCH_PAUSE_S)
 
     async def _poll_once(self, client: Client) -> None:
-        self._outdated_client = None
         try:
             response = await self._request(client)
             await self._fold(response)
         except Refused as error:
-            if error.code == "unknown_method":
-                self._outdated_client = client
-                self._fail(too_old(self.ctx.session.agent))
-            else:
-                self._fail(error.sentence)
+            self._fail(error.sentence)
         except QuarterdeckError as error:
             self._fail(str(error))
         except Exception as error:

@@ -5,10 +5,11 @@ from __future__ import annotations
 from textual.app import App
 
 from agent.core import formatting
-from agent.core.safe_text import clean, elide, shorten, wrap
+from agent.core.safe_text import elide, shorten, wrap
 from agent.views.spans import Line, line_width
 from agent.views.status import gap_notes
 from agent.views.status_lines import data_age_text, notices
+from discovery.text import clean
 from tui.client.session import JOINING, SILENT_AFTER_S
 from tui.console.alert_count import AlertCount
 from tui.console.console_ops import ConsoleOps

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING
 
 from agent.core.api.search import Hit
 from agent.core.formatting import date
-from agent.core.safe_text import clean
 from agent.views.logs import sources_locator
 from discovery.errors import QuarterdeckError
+from discovery.text import clean
 from tui.console.context import ConsoleContext
 from tui.console.messages import OpenAppliedSpec, OpenDialog
 from tui.console.navigator import Navigator

@@ -7,10 +7,10 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
-from agent.core.safe_text import clean
 from agent.views.node_row import NodeRow
 from discovery.error_log import log_error
 from discovery.errors import Refused
+from discovery.text import clean
 from tui.console.context import ConsoleContext
 from tui.console.debounce import Debouncer
 from tui.console.fleet_poll import Poll
@@ -27,7 +27,6 @@ REFRESH_S = 60.0
 """Agents store one sample a minute."""
 RETRY_S = 10.0
 CACHE_ENTRIES = 16
-NO_HISTORY_CODES = ("not_held", "unknown_method")
 
 
 @dataclass
@@ -114,7 +113,7 @@ class HistoryPoll:
             log_error(logger, "reading a node's history", error)
             previous = self._cache.get(key, _CacheEntry())
             entry = _CacheEntry(self.ctx.now() + REFRESH_S, previous.history, previous.series)
-            has_no_history = isinstance(error, Refused) and error.code in NO_HISTORY_CODES
+            has_no_history = isinstance(error, Refused) and error.code == "not_held"
             if not has_no_history:
                 entry.error = clean(str(error)) or type(error).__name__
                 entry.expires_at = self.ctx.now() + RETRY_S

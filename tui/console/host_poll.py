@@ -17,13 +17,13 @@ from agent.core.formatting import mappings
 from agent.core.lists import LISTS
 from agent.core.lists.listing import AWAY, NO_OUTAGES, Listing, Query
 from agent.core.lists.processes import USAGE
-from agent.core.safe_text import clean
 from agent.views.daemons import DaemonRow
 from agent.views.logs import LogBuffer
 from agent.views.node_row import NodeRow
 from discovery.error_log import log_error
 from discovery.errors import QuarterdeckError, Refused, RemoteError, Unreachable
-from discovery.levels import too_old
+from discovery.text import clean
+from discovery.versions import other_version
 from tui.client.failure_history import fetch_failure_history
 from tui.client.mesh_connections import is_denied
 from tui.console.context import ConsoleContext
@@ -268,11 +268,11 @@ class LogTail:
 
 
 def _raise_if_missing(listing: Listing) -> None:
-    """Raises the matching error if the host refused the request, is too old for it, or didn't respond."""
+    """Raises the matching error if the host refused the request, lacks the list, or didn't respond."""
     missing = listing.missing
     if missing.refused:
         raise next(iter(missing.refused.values()))
     if missing.old:
-        raise Refused("old_build", too_old(*missing.old))
+        raise Refused("old_build", other_version(*missing.old))
     if missing.silent:
         raise Unreachable(f"{', '.join(sorted(missing.silent))} didn't respond")

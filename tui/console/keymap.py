@@ -407,8 +407,8 @@ SETUP_VERBS = {
     "test_contact": None,
 }
 """Actions of `tui.console.setup`, which concern a whole mesh, with the operation that each ends in."""
-NEW_IN_LOGS = frozenset({"menu", "op_restart", "op_stop", "op_start", "shell", "log"})
-"""Actions that 0.5.0 lacks in the Logs view. There they give way to the user's own keys."""
+YIELDING_IN_LOGS = frozenset({"menu", "op_restart", "op_stop", "op_start", "shell", "log"})
+"""Actions that give way to the user's own keys in the Logs view."""
 YIELDING = frozenset(
     {
         "view_changes",
@@ -434,7 +434,7 @@ YIELDING = frozenset(
         *SETUP_VERBS,
     }
 )
-"""Actions that 0.2.0 lacks: their keys may be in use in a user's own settings, which keep working."""
+"""Actions that give up a default key if the user's settings bind it to another action."""
 COMMON_ROW_ACTIONS = (
     "op_restart", "op_stop", "op_start", "op_ack", "op_silence", "op_job_pause", "op_job_resume", "op_job_cancel",
     "revive", "log", "shell", "patch", "reboot", "run", "silence", "open", "op_drain",
@@ -522,7 +522,7 @@ class Keymap:
         for key in {key for name in remap for key in by_id[name].keys}:
             self.free(key)
         in_logs = [
-            action for action in self.actions if action.id not in NEW_IN_LOGS and action.works_in("logs")
+            action for action in self.actions if action.id not in YIELDING_IN_LOGS and action.works_in("logs")
         ]
         self.free_in_logs([key for action in in_logs for key in action.keys])
         self._reject_conflicts()
@@ -538,12 +538,11 @@ class Keymap:
     def free_in_logs(self, keys: Sequence[str]) -> None:
         """Disables built-in actions in the Logs view if their shortcuts conflict with `keys`.
 
-        Affects only the actions added to that view after 0.5.0 (`NEW_IN_LOGS`), so that users' existing bindings still
-        work.
+        Affects only the actions in `YIELDING_IN_LOGS`.
         """
         actions = list(self.actions)
         for index, action in enumerate(actions):
-            if action.id in NEW_IN_LOGS and action.views and not set(keys).isdisjoint(action.keys):
+            if action.id in YIELDING_IN_LOGS and action.views and not set(keys).isdisjoint(action.keys):
                 actions[index] = replace(action, views=action.views - {"logs"})
         self.actions = tuple(actions)
 

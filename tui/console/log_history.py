@@ -17,7 +17,6 @@ from agent.host.log_query import LogQuery, next_position, select_lines
 from agent.mesh.network.call_params import LIMIT_MAX
 from agent.views.logs import END_EVENTS, LogLine, LogSource, is_line, item_text, run_event
 from discovery.errors import RemoteError
-from discovery.levels import too_old
 
 if TYPE_CHECKING:
     from agent.core.api.events import Event
@@ -52,8 +51,8 @@ async def read_lines(client: Client, source: LogSource, query: LogQuery) -> list
     if source.daemon:
         async with contextlib.aclosing(client.log(source.node_id, source.daemon, query.params())) as lines:
             found = [item async for item in lines]
-        if found and "number" not in found[0]:
-            raise RemoteError(too_old("its node", to="send more than its last lines"))
+        if found and "number" not in found[0]:  # as in an incident file
+            raise RemoteError("only the last lines of this log are available")
         return found
 
     async def events() -> AsyncIterator[SentLine]:

@@ -12,11 +12,11 @@ import msgspec
 
 from agent.core.api.logs import NO_GUEST_LOG
 from agent.core.formatting import date, finite_number
-from agent.core.safe_text import clean
 from agent.host.log_query import LogQuery
 from agent.views.logs import BACKLOG, LogBuffer, LogSource, is_line, run_event
 from discovery.error_log import log_and_continue, log_and_ignore, log_error
 from discovery.errors import QuarterdeckError
+from discovery.text import clean
 from tui.console.context import ConsoleContext
 from tui.console.log_history import read_lines
 from tui.model.ops.service_ref import is_daemon
@@ -215,8 +215,8 @@ class LogPoll:
     async def _check_for_older_lines(self, client: Client, source: LogSource, backlog: _Backlog) -> None:
         """Records whether a log is longer than the BACKLOG existing lines with which its stream begins.
 
-        Also sets `backlog.expected`, the number of existing lines to wait for. Errors are ignored, because agents of
-        version 0.2.0 don't support the query.
+        Also sets `backlog.expected`, the number of existing lines to wait for. Errors are ignored, because an
+        incident file doesn't support the query.
         """
         expected = 1
         with log_and_ignore(logger, "checking for older log lines", QuarterdeckError):

@@ -12,9 +12,9 @@ from contextlib import ExitStack
 from typing import IO, TYPE_CHECKING
 
 from agent.core.formatting import finite_number, zoned_date
-from agent.core.safe_text import clean
 from agent.views.logs import LogSource, item_text
 from discovery.errors import QuarterdeckError
+from discovery.text import clean
 from tui.console.context import ConsoleContext
 from tui.console.export import Exporter
 from tui.console.log_history import all_lines

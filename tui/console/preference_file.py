@@ -7,7 +7,6 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from agent.process.home.home import write_private
-from agent.process.system.textfiles import decode_text
 
 logger = logging.getLogger(__name__)
 
@@ -17,7 +16,7 @@ def read_lines(path: Path | None) -> list[str]:
     if path is None:
         return []
     try:
-        text = decode_text(path.read_bytes(), "replace")
+        text = path.read_text("utf-8-sig", "replace")
     except OSError as error:
         logger.debug("preferences not loaded: %s", error)
         return []

@@ -133,7 +133,7 @@ class ServicePoll(Poll):
                 await client.fetch_progressively(SERVICES, Query(mesh=mesh, all=self.every), self._store)
             )
         except Exception as error:
-            # After a timeout, or with an older agent, the daemons are still shown.
+            # After a timeout or a refusal, the daemons are still shown.
             log_error(logger, "listing services", error)
             self._gaps = Listing(notes=[Note(client.name, f"units and containers are not listed: {error}")])
             self._missing_sources = None

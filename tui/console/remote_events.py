@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING
 
 from agent.core.api.events import OTHERS_EVENTS, Event, OthersEventsRequest
 from agent.core.formatting import finite_number
-from discovery.errors import Refused
 from tui.client.mesh_requests import request_from_meshes
 from tui.model.fleet.merged_rows import is_own_event
 
@@ -21,7 +20,7 @@ if TYPE_CHECKING:
 async def others_events(client: Client, after: int | None) -> tuple[list[Event], int | None]:
     """Fetches the events that the agent has collected from other nodes, starting after the cursor `after`.
 
-    Returns (events, cursor for the next call). Raises Refused `unknown_method` if the agent doesn't collect events.
+    Returns (events, cursor for the next call).
     """
     response = await client.ask(OTHERS_EVENTS, OthersEventsRequest(after=after))
     given = response.get("events")
@@ -52,15 +51,6 @@ class EventCursors:
         responses = await request_from_meshes(agents, read_mesh)
         return [event for events in responses.results.values() for event in events]
 
-    async def read_known(self, client: Client) -> list[Event]:
-        """Returns the events since the last read, or an empty list if the agent is too old to collect events."""
-        try:
-            return await self.read(client)
-        except Refused as error:
-            if error.code != "unknown_method":
-                raise
-            return []
-
 
 class RemoteEvents:
     """Adds the events of other nodes to the console's event log.
@@ -73,7 +63,7 @@ class RemoteEvents:
         self._client: Client | None = None
         self._cursors = EventCursors()
         self.has_response = False
-        """False until the first response, and with an agent that doesn't collect them."""
+        """False until the first response."""
 
     async def ask(self, client: Client) -> list[Event]:
         """Fetches the events since the last call, or from the beginning if the connection has changed."""

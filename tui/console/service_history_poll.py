@@ -9,9 +9,9 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from agent.core.api.history import SERVICE_HISTORY, ServiceHistory, ServiceHistoryQuery, ServiceHour
-from agent.core.safe_text import clean
 from discovery.error_log import log_error
 from discovery.errors import Refused
+from discovery.text import clean
 from tui.console.context import ConsoleContext
 from tui.console.debounce import Debouncer
 from tui.console.fleet_poll import Poll

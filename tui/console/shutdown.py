@@ -12,7 +12,7 @@ from pathlib import Path
 
 from textual.app import App
 
-from agent.core.safe_text import clean
+from discovery.text import clean
 
 logger = logging.getLogger(__name__)
 

@@ -9,9 +9,9 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from agent.core.safe_text import clean
 from agent.process.home.home import write_private
 from discovery.errors import LocalError, QuarterdeckError, Unreachable
+from discovery.text import clean
 from tui.console.applied_specs import AppliedSpecs
 from tui.console.context import ConsoleContext
 from tui.console.dialogs.overlay import Overlay
@@ -21,6 +21,7 @@ from tui.console.overlays import Overlays
 from tui.console.suspend import Suspend
 from tui.model.ops.op_list import OpEntry
 from tui.model.spec.spec_change import StoppedDaemons, changed_lines, text_lines
+from tui.ops.one_version import require_upgraded
 from tui.ops.spec_files import TEMPLATE, editor, save_copy
 
 if TYPE_CHECKING:
@@ -326,7 +327,7 @@ class SpecEditor:
 
         `edit` reopens the text editor, and is None unless `text` is the user's draft. `may_open` can veto the dialog.
         `repeat` proposes the change again if someone else has changed the spec first. Raises LocalError for an invalid
-        spec.
+        spec, and Refused `old_build` during an upgrade.
         """
         from agent.spec.parser import read_spec
         from tui.console.dialogs.spec_dialogs import SpecChange
@@ -339,6 +340,7 @@ class SpecEditor:
             refusal = spec_error(spec, current)
             if refusal:
                 raise LocalError(refusal)
+        require_upgraded(target.rows, target.mesh)
         diff = diff_with_current(current, spec, target.rows)
         preview = change_lines(current, diff, await spec_warnings(target, current, spec, text, is_edit=True))
         is_old_draft = edit is not None and self._draft_bases.get(target.mesh) != current.op_id

@@ -10,12 +10,12 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from agent.core import formatting
-from agent.core.safe_text import clean
 from agent.process.systemd_unit import NAME as UNIT
 from agent.views.fleet import FleetChange
 from agent.views.node_row import NodeRow
 from discovery.error_log import log_error
 from discovery.errors import LocalError, QuarterdeckError
+from discovery.text import clean
 from tui.console.clipboard import copy
 from tui.console.context import ConsoleContext
 from tui.console.messages import FleetChanged, OpenDialog

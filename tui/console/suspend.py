@@ -17,12 +17,12 @@ from typing import TypeVar
 
 from textual.app import App, SuspendNotSupported
 
-from agent.core.safe_text import clean
 from agent.process.systemd_unit import NAME as UNIT
 from agent.views.fleet import FleetChange
 from agent.views.node_row import NodeRow
 from discovery.error_log import log_and_continue, log_error
 from discovery.errors import QuarterdeckError
+from discovery.text import clean
 from tui.console.context import ConsoleContext
 from tui.console.messages import FleetChanged
 from tui.console.overlays import Overlays

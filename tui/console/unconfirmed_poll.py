@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING
 from agent.core.lists.list_spec import Row
 from agent.core.lists.listing import Listing
 from agent.core.lists.unconfirmed import UNCONFIRMED
-from agent.core.safe_text import clean
 from agent.views.fleet import PendingRollback
 from discovery.errors import QuarterdeckError, Refused
+from discovery.text import clean
 from tui.console.context import ConsoleContext
 from tui.console.fleet_poll import Poll
 

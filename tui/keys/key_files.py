@@ -13,7 +13,6 @@ from typing import Any
 
 import asyncssh
 
-from agent.process.system.textfiles import decode_text
 from discovery.errors import LocalError, RemoteError
 from discovery.sshkey import blob_of
 
@@ -68,7 +67,7 @@ def _read_key_text(path: Path) -> str | None:
         if not stat.S_ISREG(path.stat().st_mode):
             return None
         with path.open("rb") as file:
-            return decode_text(file.read(PUBLIC_MAX_BYTES), "replace")
+            return file.read(PUBLIC_MAX_BYTES).decode("utf-8-sig", "replace")
     except OSError:
         return None
 

@@ -9,7 +9,6 @@ from pathlib import Path
 
 from agent.core.settings.option_parsers import host_port
 from agent.process.home import Home, write_private
-from agent.process.system.textfiles import decode_text
 from discovery.errors import LocalError
 from discovery.identity import id_text, node_id, openssh_line
 from discovery.member import Addr, addr_text
@@ -78,7 +77,7 @@ class KnownAgents:
 
     def _lines(self) -> list[str]:
         try:
-            return decode_text(self.path.read_bytes(), "replace").splitlines()
+            return self.path.read_text("utf-8-sig", "replace").splitlines()
         except FileNotFoundError:
             return []
 

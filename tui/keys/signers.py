@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from agent.core.api.operations import KNOWN_KEYS, Challenge, KeyRoles, KnownKeysRequest
+from agent.core.api.operations import KNOWN_KEYS, Challenge, KnownKeysRequest
 from agent.process.event_log import wall_ms
 from discovery.rpc import Method, Request, Response
 from discovery.wording import install_advice
@@ -32,7 +32,6 @@ import asyncssh.sk
 
 from agent.core.ops.message import LIFETIME_MAX_MS, NAMESPACE, ROLES, VERBS, build_op, new_ulid, role_suffices
 from agent.process.home import Home
-from agent.process.system.textfiles import decode_text
 from discovery import sshkey, sshsig
 from discovery.errors import LocalError, QuarterdeckError, Refused
 from discovery.links import (
@@ -84,7 +83,7 @@ class Challenger(Protocol):
 Fields = Mapping[str, object]
 """Arguments of an op, by name."""
 OpFields = Fields | Callable[[Challenge], Fields]
-"""An operation's arguments, or a function that builds them from the target's challenge, which states its version."""
+"""An operation's arguments, or a function that builds them from the target's challenge."""
 
 
 async def sign_op(
@@ -189,9 +188,8 @@ async def choose_signer(signer: Any, client: RequestClient, target: str, verb: s
         )
         rows = response.get("known")
     except QuarterdeckError:
-        # Agents of 0.1.0 don't support the request.
-        logger.debug("can't query the key roles on %s; using the mesh's operator list", target)
-        rows = await _roles_from_operator_list(client, choices)
+        logger.debug("can't query the key roles on %s; using the default key", target)
+        return signer
     required_role = VERBS[verb].role
     if not isinstance(rows, list):
         return signer
@@ -209,7 +207,7 @@ async def choose_signer(signer: Any, client: RequestClient, target: str, verb: s
 async def allowed_roles(signer: Any, client: RequestClient, target: str) -> tuple[str, str] | None:
     """Returns (host role, mesh role): the highest roles of the operator's keys on `target` and in its whole mesh.
 
-    An empty string means no role. Returns None if the agent is too old to report roles.
+    An empty string means no role. Returns None if the response lacks one of the keys.
     """
     lines = [choice.line for choice in (signer, *getattr(signer, "others", ()))]
     response = await client.ask(KNOWN_KEYS, KnownKeysRequest(target=target, keys=lines))
@@ -221,20 +219,6 @@ async def allowed_roles(signer: Any, client: RequestClient, target: str) -> tupl
 
 def _highest_role(roles: Iterable[str | None]) -> str:
     return max((role for role in roles if role and role in ROLES), key=ROLES.index, default="")
-
-
-async def _roles_from_operator_list(client: RequestClient, choices: Sequence[KeySigner]) -> list[KeyRoles]:
-    from agent.core.api.lists import Query
-    from agent.core.lists.operators import OPERATORS
-
-    try:
-        response = await client.ask(OPERATORS.method, Query())
-        rows = [row for row in response.get("operators") or [] if isinstance(row, dict)]
-    except QuarterdeckError as error:
-        logger.debug("listing the operators failed: %s", type(error).__name__)
-        rows = []
-    roles = {operator.fingerprint: operator.role for operator in OPERATORS.typed_rows(rows)}
-    return [KeyRoles(role=None, mesh=roles.get(choice.fingerprint)) for choice in choices]
 
 
 def grant_command(line: str) -> str:
@@ -325,7 +309,7 @@ async def _load_explicit_key(path: Path) -> tuple[Any, str]:
 async def _agent_pairs(home: Home) -> list[tuple[Any, str]]:
     """Returns (key pair, label) for each key of the ssh-agent. Keys in the home's `authorized_operators` come first."""
     try:
-        listed = decode_text(home.operators_file.read_bytes(), "replace").split()
+        listed = home.operators_file.read_text("utf-8-sig", "replace").split()
     except OSError:
         listed = []
     pairs = [(key, f"ssh-agent: {key.get_comment()}") for key in await agent_keys()]

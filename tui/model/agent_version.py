@@ -1,11 +1,15 @@
-"""Describes agents of an earlier release than this program."""
+"""Recognizes nodes that run another version than this program."""
 
 from __future__ import annotations
 
-from discovery.levels import LEVEL
+from typing import TYPE_CHECKING
+
+from discovery.versions import runs_this_version
+
+if TYPE_CHECKING:
+    from agent.core.lists.nodes import ListedNode
 
 
-def older_version(level: float | None) -> str:
-    """Returns the version of an agent with this feature level, such as `0.5`. Empty if it is unknown or not older."""
-    # Agents don't gossip their version, but release 0.N has feature level N.
-    return f"0.{level:.0f}" if level is not None and 0 < level < LEVEL else ""
+def runs_other_version(node: ListedNode) -> bool:
+    """Returns True if the node is known to run another version. A placeholder row has no version."""
+    return node.level is not None and not runs_this_version(node.data)

@@ -11,7 +11,6 @@ import msgspec
 from agent.core.settings.option_parsers import host_port
 from agent.mesh.network.banner_check import BASELINE_TIMEOUT_S, access_endpoints, reachable_endpoints
 from discovery.errors import QuarterdeckError
-from discovery.levels import NEW_CONNECTIONS, supports
 from tui.keys.known_hosts import KnownHosts
 
 if TYPE_CHECKING:
@@ -23,18 +22,13 @@ logger = logging.getLogger(__name__)
 
 
 async def probe_access(home: Home, target: Target) -> Fields:
-    """Probes the target's endpoints, and returns the reachable ones as the `ways_in` argument of a `run` or `copy`.
-
-    Returns no argument for a host of version 0.3.0, which doesn't support it.
-    """
+    """Probes the target's endpoints, and returns the reachable ones as the `ways_in` argument of a `run` or `copy`."""
     try:
         challenge = await target.client.challenge(target.id)
         known_host = KnownHosts(home).with_id(target.id)
     except QuarterdeckError as error:
         logger.debug("not probing the endpoints of %s: %s", target.name, type(error).__name__)
         return {}  # The operation will report the cause.
-    if not supports(challenge, NEW_CONNECTIONS):
-        return {}
     addrs = [] if known_host is None else known_host.addrs
     addr = target.row.addr if target.row else None
     with contextlib.suppress(ValueError):

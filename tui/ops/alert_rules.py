@@ -11,8 +11,7 @@ import msgspec
 from agent.core.api.alerts import ALERT_RULES
 from agent.spec.alert_rules import AlertRule
 from agent.spec.builtin_alerts import omitted_contact_warnings
-from discovery.errors import QuarterdeckError, Refused, RemoteError
-from discovery.levels import with_upgrade_advice
+from discovery.errors import QuarterdeckError, RemoteError
 from discovery.rpc import Empty
 from tui.client.client import Client
 
@@ -20,12 +19,10 @@ logger = logging.getLogger(__name__)
 
 
 async def fetch_rules(client: Client) -> list[AlertRule]:
-    """Returns the active alert rules of the client's mesh. Raises Refused `old_build` for an agent of 0.3.0."""
+    """Returns the active alert rules of the client's mesh."""
     try:
         response = await client.ask(ALERT_RULES, Empty())
         return msgspec.convert(response.get("rules"), list[AlertRule])
-    except Refused as error:
-        raise with_upgrade_advice(error, client.name) from error
     except msgspec.ValidationError as error:
         raise RemoteError(f"{client.name}: invalid rules: {error}") from error
 

@@ -16,7 +16,6 @@ import msgspec
 from agent.core.api.specs import SPEC, SpecReach, SpecRequest, SpecResponse, UnconfirmedChange
 from discovery.error_log import log_and_ignore
 from discovery.errors import LocalError, QuarterdeckError, Refused, RemoteError, Unreachable
-from discovery.levels import STAYING_DAEMONS, supports, too_old
 from discovery.rpc import Empty
 from discovery.wording import some_names
 from tui.ops.condition import Condition, with_condition
@@ -99,7 +98,7 @@ def describe_spec(current: CurrentSpec) -> str:
 def spec_error(spec: FleetSpec, current: CurrentSpec) -> str:
     """Returns the first error in the spec's new entries, such as an alert that can never fire, or an empty string.
 
-    Entries of the active spec are exempt, because earlier versions accepted them.
+    Entries of the active spec are exempt, so that they don't block an unrelated change.
     """
     from agent.spec.lint import lint_spec
 
@@ -254,7 +253,6 @@ def _candidate(row: ListedNode, current: CurrentSpec) -> Candidate | None:
         workstation=row.workstation is True,
         keeps=frozenset(current.keeps.get(row.id, ())),
         runs=frozenset(current.running.get(row.id, ())),
-        by_rank=not supports(row.data, STAYING_DAEMONS),
         capacity=Capacity(
             None if cpu is None else round(cpu * 1000), None if memory is None else round(memory)
         ),
@@ -462,20 +460,6 @@ def blank_apply(target: SpecTarget, current: CurrentSpec, sent: OpResult | None 
     return {**result, "confirm_id": None, "diff": None, "nodes": {"reached": [], "missed": []}}
 
 
-def _version_error(target: SpecTarget, text: str) -> str:
-    """Returns an error message if the spec uses a key that is too new for the target node, or else an empty string.
-
-    The node itself would report such a key as a typo.
-    """
-    from agent.spec.compat import needed_levels
-
-    node = next((row for row in target.rows if row.id == target.target), None)
-    if node is None:
-        return ""
-    key = next((key for level, key in needed_levels(text) if not supports(node.data, level)), None)
-    return too_old(node.name, to=f"read {key}") if key else ""
-
-
 async def send_spec(
     target: SpecTarget,
     current: CurrentSpec,
@@ -502,10 +486,6 @@ async def send_spec(
         "apply", target.target, fields, timeout_s, content=content, id_bytes=id_bytes
     )
     result = blank_apply(target, current, sent)
-    outdated = _version_error(target, text) if result["code"] == "bad_spec" else ""
-    if outdated:
-        result["code"] = "old_build"
-        result["reason"] = outdated
     if result["result"] in SUCCESS_RESULTS:
         result["confirm_id"] = condition["id"] if condition else None
         try:

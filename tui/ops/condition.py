@@ -6,12 +6,8 @@ import base64
 import os
 from typing import TYPE_CHECKING, TypedDict
 
-from discovery.errors import Refused
-from discovery.levels import UNDOING, supports, too_old
-
 if TYPE_CHECKING:
-    from agent.core.api.operations import Challenge
-    from tui.keys.signers import Fields, OpFields
+    from tui.keys.signers import Fields
 
 
 class Condition(TypedDict):
@@ -29,17 +25,6 @@ def new_condition(within_ms: int) -> Condition:
     return {"id": base64.b32encode(os.urandom(5)).decode().lower(), "within_ms": within_ms}
 
 
-def with_condition(fields: OpFields, condition: Condition | None) -> OpFields:
-    """Adds the `confirm` argument to an operation's arguments, unless `condition` is None.
-
-    The returned function raises Refused `old_build` for a target that can't roll back, so that nothing is sent to it.
-    """
-    if condition is None:
-        return fields
-
-    def conditional(challenge: Challenge) -> Fields:
-        if not supports(challenge, UNDOING):
-            raise Refused("old_build", too_old("it", to="roll back a change automatically"))
-        return {**(fields(challenge) if callable(fields) else fields), "confirm": condition}
-
-    return conditional
+def with_condition(fields: Fields, condition: Condition | None) -> Fields:
+    """Adds the `confirm` argument to an operation's arguments, unless `condition` is None."""
+    return fields if condition is None else {**fields, "confirm": condition}

@@ -8,11 +8,10 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 from agent.core.api.commands import ExecItem
-from agent.core.api.operations import Challenge, Outcome
+from agent.core.api.operations import Outcome
 from agent.core.lists.list_spec import Row
 from agent.core.lists.unconfirmed import UNCONFIRMED, ListedUnconfirmed
 from agent.mesh.network.banner_check import RECHECK_TIMEOUT_S, lockout_text, reachable_endpoints
-from discovery.levels import NEW_CONNECTIONS, supports
 from tui.ops.exec_many import MAX_CONCURRENT_STARTS, RESPONSE_TIMEOUT_S, exec_on
 from tui.ops.op_result import SUCCESS_RESULTS
 from tui.ops.sender import Target
@@ -20,7 +19,7 @@ from tui.ops.sender import Target
 if TYPE_CHECKING:
     from agent.process.home import Home
     from tui.client.client import Client
-    from tui.keys.signers import Fields, Signer
+    from tui.keys.signers import Signer
 
 logger = logging.getLogger(__name__)
 
@@ -94,14 +93,10 @@ async def _confirm_on_node(
     mesh = str(first.mesh)
     # The node has just listed its changes, so it counts as alive.
     target = Target(str(first.node_id), str(first.node), mesh, "alive", None, client.for_mesh(mesh))
-    ids = {"ids": sorted({change.listed.id for change in changes})}
-
-    def fields(challenge: Challenge) -> Fields:
-        if force and supports(challenge, NEW_CONNECTIONS):
-            return {**ids, "force": True}
-        return ids
-
-    if not force:
+    fields: dict[str, object] = {"ids": sorted({change.listed.id for change in changes})}
+    if force:
+        fields["force"] = True
+    else:
         endpoints = dict.fromkeys(way for change in changes for way in change.listed.ways_in or ())
         still_open = await reachable_endpoints(endpoints, RECHECK_TIMEOUT_S)
         closed = [endpoint for endpoint in endpoints if endpoint not in still_open]
@@ -120,8 +115,7 @@ async def _confirm_spec(
 ) -> list[Row]:
     """Confirms a pending spec, so that the mesh doesn't roll it back.
 
-    This applies the same text again without the `confirm` argument. Even agents that are too old for rollbacks can read
-    such an operation.
+    This applies the same text again without the `confirm` argument.
     """
     if not changes:
         return []

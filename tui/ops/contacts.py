@@ -8,8 +8,7 @@ import msgspec
 
 from agent.core.api.alerts import TEST_CONTACT, ContactTestRequest, ContactTestResponse
 from agent.secrets.contact_url import PING_SCHEMES, scheme_of
-from discovery.errors import QuarterdeckError, Refused, RemoteError
-from discovery.levels import with_upgrade_advice
+from discovery.errors import QuarterdeckError, RemoteError
 
 if TYPE_CHECKING:
     from tui.client.client import Client
@@ -34,8 +33,6 @@ async def send_test(client: Client, name: str | None) -> ContactTestResponse:
     try:
         response = await client.call(TEST_CONTACT, ContactTestRequest(name=name), TEST_TIMEOUT_S)
         return msgspec.convert(response, ContactTestResponse)
-    except Refused as error:
-        raise with_upgrade_advice(error, client.name) from None
     except msgspec.ValidationError as error:
         raise RemoteError(
             f"{client.name} sent an invalid response; is it running a different version?"

@@ -3,7 +3,7 @@
 The operator's own file lacks such an edit, so applying that file later warns that it reverts the edit. Only that
 warning depends on the marker.
 
-The marker is part of the id because released agents reject an operation with an unknown argument. It replaces 32 of the
+The marker is part of the id because agents reject an operation with an unknown argument. It replaces 32 of the
 id's 80 random bits with a checksum of the other 48, so ids still differ at both ends.
 """
 

@@ -19,9 +19,8 @@ from agent.core.api.operations import SignedRequest, WaitResult
 from agent.core.ops.message import RETRY_CODES
 from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError, Refused, RemoteError, Unreachable
-from discovery.levels import too_old
 from discovery.rpc import Request, StreamMethod
-from tui.keys.signers import OpFields, SignedOp, Signer, choose_signer, grant_hint, sign_op
+from tui.keys.signers import Fields, SignedOp, Signer, choose_signer, grant_hint, sign_op
 from tui.ops.op_result import outcome_of
 
 if TYPE_CHECKING:
@@ -62,14 +61,13 @@ class ExecResult(ExecItem, total=False):
     op_id: str | None
     confirm_id: str | None
     wait: WaitResult
-    old_build: bool
 
 
 async def exec_on(
     verb: str,
     target: Target,
     signer: Signer,
-    fields: OpFields,
+    fields: Fields,
     on_item: OnItem,
     start_slots: asyncio.Semaphore,
     reconnect: Reconnect | None = None,
@@ -96,7 +94,7 @@ async def _exec_once(
     verb: str,
     target: Target,
     signer: Signer,
-    fields: OpFields,
+    fields: Fields,
     on_item: OnItem,
     start_slots: asyncio.Semaphore,
     reconnect: Reconnect | None,
@@ -138,10 +136,7 @@ def _require_running(target: Target) -> None:
 
 def _clarify_reason(outcome: ExecResult, target: Target, signer: Signer) -> None:
     """Rewrites a failure's reason for the user: adds advice, and removes the redundant host name."""
-    if outcome["code"] == "unknown_method":
-        outcome["reason"] = too_old(target.client.name)
-        outcome["code"] = "old_build"
-    elif outcome["code"] == "unknown_key":
+    if outcome["code"] == "unknown_key":
         advice = grant_hint(signer)
         if advice:
             outcome["reason"] = f"{outcome['reason']}; {advice}"
@@ -195,7 +190,7 @@ class _ExecStream:
                 self._open(await reconnect(self._target), RUN_RESUME, request)
                 return await self.begin()
             except Refused as error:
-                if error.code in (GONE_CODE, "unknown_method"):
+                if error.code == GONE_CODE:
                     raise Unreachable(f"{loss_reason}; the outcome of the command is unknown") from error
                 logger.debug("resuming %s was refused: %s", op_id, error.code)
             except QuarterdeckError as error:
@@ -210,7 +205,7 @@ class _ExecStream:
         await self._stream.aclose()
 
 
-async def _sign_with_retry(verb: str, target: Target, signer: Signer, fields: OpFields) -> SignedOp:
+async def _sign_with_retry(verb: str, target: Target, signer: Signer, fields: Fields) -> SignedOp:
     """Signs an operation for the target. Retries once, because a busy host may miss the first challenge request."""
 
     async def sign() -> SignedOp:

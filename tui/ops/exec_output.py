@@ -16,7 +16,6 @@ from typing import IO, TYPE_CHECKING, Any, Literal, TextIO
 
 import click
 
-from agent.process.host_text import HOST_ERRORS
 from tui.model.ops.output_mux import SILENT_S, HostOutput, OutputMux
 
 if TYPE_CHECKING:
@@ -144,7 +143,7 @@ class CollectedOutput:
 def _json_string_chunks(file: IO[bytes]) -> Iterator[str]:
     """Yields a file's text as a JSON string literal, in chunks."""
     file.seek(0)
-    decoder = codecs.getincrementaldecoder("utf-8")(HOST_ERRORS)
+    decoder = codecs.getincrementaldecoder("utf-8")("backslashreplace")
     yield '"'
     while data := file.read(CHUNK_BYTES):
         yield json.dumps(decoder.decode(data), ensure_ascii=False)[1:-1]

@@ -28,7 +28,7 @@ class OpResult(OpResponse):
     """Name of the node that got the op."""
     wait: NotRequired[WaitResult]
     well: NotRequired[bool]
-    """In a rolling operation, True if the node became healthy again in time. The key is released JSON."""
+    """In a rolling operation, True if the node became healthy again in time."""
     note: NotRequired[str]
     """The reason why a rolling operation skipped the node."""
 

@@ -18,7 +18,6 @@ from agent.mesh.access.authority import fingerprints_of
 from agent.mesh.admission.genesis_file import save_revocation, saved_revocations
 from agent.process.event_log import wall_ms
 from agent.process.home import Home
-from discovery import levels
 from discovery.errors import LocalError, QuarterdeckError
 from discovery.sshkey import blob_of
 from tui.client import attach
@@ -70,19 +69,12 @@ def granted_keys(
             for key in mesh_keys
             if key.fingerprint not in reached
             and key.fingerprint not in trusted
-            and not reached.isdisjoint(_granters_of(key, mesh_keys))
+            and not reached.isdisjoint(key.granted_by or ())
         ]
         if not next_level:
             return [key for key in granted if not key.revoked]
         granted += next_level
         reached.update(key.fingerprint for key in next_level)
-
-
-def _granters_of(key: ListedOperator, keys: Iterable[ListedOperator]) -> list[str]:
-    if key.granted_by is not None:
-        return key.granted_by
-    # Agents up to 0.6.0 report only the name of the last granter.
-    return [other.fingerprint for other in keys if key.by is not None and other.comment == key.by]
 
 
 def key_label(key: ListedOperator) -> str:
@@ -156,8 +148,6 @@ async def items_created_by(client: Client, fingerprint: str) -> dict[str, list[s
 
     These stay active after the key is revoked.
     """
-    if not levels.supports(client.hello, levels.SECRETS):
-        return {}
     contacts = (await client.fetch(CONTACTS)).typed_rows()
     secrets = (await client.fetch(SECRETS)).typed_rows()
     created = {

@@ -127,7 +127,7 @@ def suggest_mesh(mesh: str) -> None:
 
 def format_notice(line: str) -> str:
     """Returns a line without control characters, and with `--mesh` in the commands that it suggests."""
-    from agent.core.safe_text import clean
+    from discovery.text import clean
 
     context = click.get_current_context(silent=True)
     if context is not None and SUGGESTED_MESH in context.meta:

@@ -19,11 +19,11 @@ import msgspec
 from agent.core.api.nodes import ResolvedNode
 from agent.core.api.operations import Challenge, OpResponse
 from agent.core.lists.nodes import ListedNode
-from agent.core.ops.message import RETRY_CODES, VERBS
+from agent.core.ops.message import RETRY_CODES
 from agent.process.home import Home
 from discovery.error_log import log_and_continue, log_and_ignore
 from discovery.errors import QuarterdeckError, Refused
-from discovery.levels import PLANNED_ENDS, supports, too_old
+from discovery.versions import other_version
 from tui.client import attach as attach_module
 from tui.client.all_nodes import resolve_missing
 from tui.client.attach import attach
@@ -47,8 +47,6 @@ from tui.ops.replication_guard import check_can_replicate, downgrade_if_unreplic
 logger = logging.getLogger(__name__)
 
 RETRY_EVERY_S = 0.25
-PLANNED_END_FIELDS = frozenset({"reason", "for_ms"})
-"""Arguments of `cordon`, `drain` and `maintenance enter` that 0.1.0 and 0.2.0 refuse."""
 POLL_EVERY_S = 0.1
 DEFAULT_TIMEOUT_S = 30.0
 TRANSIENT_STATES = ("updating", "joining")
@@ -88,12 +86,6 @@ class _ResponseFields(msgspec.Struct):
     route: str | None = None
 
 
-def _legacy_fields(verb: str, fields: Fields) -> Fields:
-    """Returns an operation's arguments without those that versions 0.1.0 and 0.2.0 don't support."""
-    unsupported = {"reason"} if VERBS[verb].mesh_wide else PLANNED_END_FIELDS
-    return {key: value for key, value in fields.items() if key not in unsupported}
-
-
 class OpSender:
     """Signs and sends ops through one client."""
 
@@ -112,29 +104,15 @@ class OpSender:
         """Sends an operation and returns its result. Failures are returned in the result rather than raised.
 
         While the target is updating, retries with a new signature until `timeout_s` has passed. Waiting for a touch of a
-        hardware key doesn't time out. Arguments that an old target would reject are omitted.
+        hardware key doesn't time out.
         """
-        fields = fields or {}
-        legacy_fields = _legacy_fields(verb, fields)
-        if VERBS[verb].mesh_wide and legacy_fields != fields and await self._has_old_nodes(target_id):
-            # 0.1.0 and 0.2.0 ignore a record with a reason, and such a node may be sending the notifications.
-            logger.debug("sending %s without its reason first, for older nodes", verb)
-            legacy_result = await self.act(verb, target_id, legacy_fields, timeout_s, on_stage)
-            if legacy_result["result"] not in SUCCESS_RESULTS:
-                return legacy_result
-        signed_fields = fields
 
-        def fields_for_target(challenge: Challenge) -> Fields:
-            nonlocal signed_fields
+        def fields_unless_updating(challenge: Challenge) -> Fields:
             if challenge.get("updating") and verb != "kill":  # The agent may exit before it responds.
                 raise Refused("in_update", "the node is updating; try again when it is back")
-            signed_fields = fields if supports(challenge, PLANNED_ENDS) else legacy_fields
-            return signed_fields
+            return fields or {}
 
-        result = await self._send_with_retries(verb, target_id, fields_for_target, timeout_s, on_stage)
-        if signed_fields != fields and result["result"] in SUCCESS_RESULTS:
-            note = "an older version, which doesn't store the reason or planned end"
-            result["reason"] = "; ".join(filter(None, (result["reason"], note)))
+        result = await self._send_with_retries(verb, target_id, fields_unless_updating, timeout_s, on_stage)
         on_stage(str(result["result"]))
         return result
 
@@ -166,16 +144,6 @@ class OpSender:
             is_first_attempt = False
             on_stage("waiting for its update")
             await asyncio.sleep(RETRY_EVERY_S)
-
-    async def _has_old_nodes(self, target_id: str) -> bool:
-        """Returns True if a node of the target's mesh may run 0.2.0 or earlier."""
-        try:
-            rows = await self._client.nodes()
-        except QuarterdeckError as error:
-            logger.debug("assuming old nodes, because listing them failed: %s", type(error).__name__)
-            return True
-        mesh = next((row.mesh for row in rows if row.id == target_id), None)
-        return any(not supports(row.data, PLANNED_ENDS) for row in rows if mesh in (None, row.mesh))
 
     async def attempt(
         self,
@@ -240,7 +208,7 @@ class OpSender:
         except QuarterdeckError as error:
             result = {**result, **outcome_of(error, sent=result["op_id"] is not None)}
         if result["code"] == "unknown_op":
-            result["reason"] = too_old(result.get("name") or target_id)
+            result["reason"] = other_version(result.get("name") or target_id)
         elif result["code"] == "unknown_key":
             advice = grant_hint(self._signer)
             if advice:

@@ -13,7 +13,6 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from discovery.errors import QuarterdeckError
-from discovery.levels import SPEC_0_6, supports
 from tui.ops.apply_spec import ApplyResult, CurrentSpec, SpecTarget, send_spec
 
 if TYPE_CHECKING:
@@ -64,32 +63,27 @@ async def _find_coordinator(target: SpecTarget, current: CurrentSpec) -> SpecTar
         candidate = replace(target, target=host.id)
         try:
             async with asyncio.timeout(TIMEOUT_S):
-                responder = await _catch_up(candidate, target, current)
+                await _catch_up(candidate, target, current)
         except (QuarterdeckError, TimeoutError) as error:
             logger.debug("%s can't commit the spec: %r", host.name, error)
-            continue
-        if responder == host.name:
-            logger.debug("%s commits the spec", responder)
+        else:
+            logger.debug("%s commits the spec", host.name)
             return candidate
-        break  # before 0.6.0, an agent responds itself instead of forwarding the request
     return target
 
 
 def _is_eligible(row: ListedNode) -> bool:
     is_running = row.state in ("alive", "degraded")
-    return is_running and row.is_host and row.max_role in (None, "admin") and supports(row.data, SPEC_0_6)
+    return is_running and row.is_host and row.max_role in (None, "admin")
 
 
-async def _catch_up(candidate: SpecTarget, target: SpecTarget, current: CurrentSpec) -> str | None:
-    """Waits until the spec `current` has reached `candidate`, or is no longer the active spec on `target`.
-
-    Returns the node name in the candidate's response.
-    """
+async def _catch_up(candidate: SpecTarget, target: SpecTarget, current: CurrentSpec) -> None:
+    """Waits until the spec `current` has reached `candidate`, or is no longer the active spec on `target`."""
     while True:
         response = await candidate.request_spec(TIMEOUT_S)
         if (response["op_id"] or "") == current.op_id:
-            return response.get("name")
+            return
         latest = await target.request_spec(TIMEOUT_S)
         if (latest["op_id"] or "") != current.op_id:
-            return response.get("name")
+            return
         await asyncio.sleep(POLL_S)

@@ -10,7 +10,7 @@ from agent.secrets.envelope import digest_of, seal
 from agent.secrets.secret_store import may_hold_secrets
 from discovery.errors import QuarterdeckError, Refused, RemoteError
 from discovery.identity import id_text, node_id
-from discovery.levels import REPORTS, supports, too_old
+from discovery.versions import runs_this_version
 from tui.client.client import Client, PrintLine
 from tui.keys.signers import Fields, Signer
 from tui.ops.op_result import OpResult, blank_result, outcome_of
@@ -34,6 +34,7 @@ async def secret_holders(client: Client) -> list[Target]:
     def rank(row: ListedNode) -> tuple[object, ...]:
         return (
             bool(row.workstation),
+            not runs_this_version(row.data),  # after a lock-out, such a host gets no new secret
             row.id != client.id,
             row.state != "alive",
             row.name,
@@ -59,7 +60,7 @@ async def store_value(
     results = []
     for target in (await secret_holders(client))[:HOSTS_TRIED]:
         try:
-            envelope = seal(value, await _fetch_public_key(target, has_report="report" in fields))
+            envelope = seal(value, await _fetch_public_key(target))
         except QuarterdeckError as error:
             result: OpResult = {**blank_result(verb, target.id), **outcome_of(error, sent=False)}
         else:
@@ -74,16 +75,11 @@ async def store_value(
     return next((result for result in results if result["code"] == UNREACHED), results[0])
 
 
-async def _fetch_public_key(target: Target, *, has_report: bool) -> bytes:
+async def _fetch_public_key(target: Target) -> bytes:
     """Fetches a node's public key, and verifies it against the node's id, so that a relay can't substitute it."""
     challenge = await target.client.challenge(target.id)
-    if has_report and not supports(challenge, REPORTS):
-        raise Refused("old_build", too_old(target.name, to="send reports"))
-    key_hex = challenge.get("key")
-    if key_hex is None:
-        raise Refused("old_build", too_old(target.name, to="store contacts and secrets"))
     try:
-        key = bytes.fromhex(key_hex)
+        key = bytes.fromhex(challenge.get("key", ""))
     except ValueError:
         key = b""
     if len(key) != 32 or id_text(node_id(key)) != target.id:

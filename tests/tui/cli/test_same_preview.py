@@ -11,7 +11,7 @@ from typing import NamedTuple
 import click
 import pytest
 
-from discovery.levels import LEVEL
+from discovery.versions import LEVEL
 from tests.tui.console.console_fixture import WIDE, console
 from tests.tui.console.fake_nodes import delta, first_frame
 from tests.tui.fake_agent import CannedAgent, row

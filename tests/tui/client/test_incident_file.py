@@ -97,7 +97,7 @@ def test_file_is_read_as_it_was_signed_and_only_its_own_home_knows_the_key(
 
 @pytest.mark.parametrize(
     ("encoding", "newline", "end"),
-    [("utf-8", "\n", ""), ("utf-8-sig", "\r\n", "\n"), ("utf-16", "\r\n", "\n")],
+    [("utf-8", "\n", ""), ("utf-8-sig", "\r\n", "\n")],
 )
 def test_file_with_its_gzip_undone_is_still_signed(
     home: Home, tmp_path: Path, encoding: str, newline: str, end: str

@@ -6,6 +6,8 @@ import functools
 import math
 from typing import Any
 
+from discovery.versions import LEVEL
+
 WALL_MS = 1_767_089_000_000
 
 KEYS = {
@@ -34,6 +36,7 @@ KEYS = {
     "evidence": None,
     "period_ms": 5000,
     "incarnation": 3,
+    "level": LEVEL,
     "suspect": False,
 }
 
@@ -257,6 +260,7 @@ def events() -> list[dict[str, Any]]:
 
 
 HELLO = {
+    "level": LEVEL,
     "id": f"{0x31AA90:016x}",
     "name": "alpha.console.31aa90",
     "mesh": "alpha",

@@ -11,7 +11,7 @@ from agent.core.api.jobs import IMAGE_PLAN
 from agent.core.lists.listing import Query
 from agent.core.ops.job_args import ImageArgs
 from discovery.errors import Refused
-from discovery.levels import LEVEL
+from discovery.versions import LEVEL
 from tests.tui.console.console_fixture import NORMAL, WIDE
 from tests.tui.console.sample_fleet import WALL_MS, SampleClient, node_id, on_host
 from tests.tui.console.snapshot import sample_console

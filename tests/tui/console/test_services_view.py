@@ -13,7 +13,7 @@ from agent.core.lists.list_spec import ListSpec
 from agent.core.lists.listing import Listing, Query
 from agent.views.logs import LogSource, item_text
 from discovery.errors import Unreachable
-from discovery.levels import LEVEL
+from discovery.versions import LEVEL
 from tests.tui.console.console_fixture import NORMAL, WIDE, Console
 from tests.tui.console.fake_client import send_done
 from tests.tui.console.sample_fleet import SampleClient, node_id, on_host

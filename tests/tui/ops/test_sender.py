@@ -16,7 +16,7 @@ from agent.core.ops.message import decode_op, signed_ms
 from agent.process.home import Home
 from discovery import sshsig
 from discovery.errors import Refused, Unreachable
-from discovery.levels import LEVEL
+from discovery.versions import LEVEL
 from tests.needs import need
 from tests.tui.fake_agent import CannedAgent, home_with_meshes
 from tui.client.connect import attach_entry

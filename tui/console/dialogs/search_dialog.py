@@ -9,9 +9,10 @@ from textual.app import ComposeResult
 
 from agent.core.api.search import Hit
 from agent.core.formatting import moment
-from agent.core.safe_text import clean, elide, pad, shorten, width
+from agent.core.safe_text import elide, pad, shorten, width
 from agent.views.logs import highlight
 from agent.views.spans import Line
+from discovery.text import clean
 from discovery.wording import counted
 from tui.console.dialogs.base import Command, ListDialog
 from tui.console.dialogs.controls import TextBlock, TextInput, paragraph

@@ -6,8 +6,9 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
 from agent.core.formatting import UNKNOWN, date
-from agent.core.safe_text import clean, elide, pad, width
+from agent.core.safe_text import elide, pad, width
 from agent.views.spans import Line
+from discovery.text import clean
 from tui.console.dialogs.base import Command, ListDialog, TextDialog, heading
 from tui.console.dialogs.confirm import warning_lines
 from tui.console.dialogs.controls import paragraph

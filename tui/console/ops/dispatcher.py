@@ -8,9 +8,9 @@ from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from agent.core.safe_text import clean
 from discovery.error_log import log_error
 from discovery.errors import QuarterdeckError, Unreachable
+from discovery.text import clean
 from tui.console.context import ConsoleContext
 from tui.console.keymap import OP_VERBS
 from tui.model.ops.op_list import OpEntry

@@ -6,9 +6,9 @@ import logging
 from collections.abc import Sequence
 
 from agent.core.ops.message import VERBS
-from agent.core.safe_text import clean
 from agent.views.node_row import NodeRow
 from discovery.error_log import log_error
+from discovery.text import clean
 from tui.console.dialogs.checklists import Pick
 from tui.console.messages import ClearStatus
 from tui.console.ops.flow import OpFlow

@@ -11,7 +11,7 @@ from agent.core.safe_text import wrap
 from agent.views.spans import Line, Span
 from tui.console.panels.mesh_cards import ControlClicked
 from tui.console.widgets.titled_panel import LinesPanel
-from tui.model.agent_version import older_version
+from tui.model.agent_version import runs_other_version
 from tui.model.map.node_card import Control, NodeCard, control_at, controls_line
 
 FOOTER_X = 3
@@ -112,8 +112,8 @@ def _build_entry(card: NodeCard) -> Span | None:
     row = card.row
     if row.runs_old_code:
         return "STALE: update restarts it with the installed version", "warn"
-    if older_version(row.fields.level):
-        return f"version {older_version(row.fields.level)}: `qd deploy` upgrades it", "warn"
+    if runs_other_version(row.fields):
+        return "another version: `qd deploy` finishes the upgrade", "warn"
     if row.present and row.fields.build:
         freshness = "fresh" if row.fields.fresh else "freshness unknown"
         return f"{row.fields.build}, {freshness}", "text"

@@ -41,7 +41,6 @@ class AlertDialog(TextDialog):
         return await client.fetch(ALERTS, Query(mesh=self._alert.mesh, name=self._alert.id))
 
     def fold(self, listing: Listing, now: float) -> None:
-        # Agents up to 0.6.0 respond with all alerts.
         rows = (AlertRow(data, now) for data in listing.rows)
         found = next((row for row in rows if row.id == self._alert.id), None)
         if found is None:

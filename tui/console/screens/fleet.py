@@ -20,6 +20,7 @@ from agent.views.registry import VIEWS
 from agent.views.spans import Line
 from agent.views.status_lines import build_text, lease_text
 from agent.views.table import Table
+from tui.client.workstations import may_be_workstation
 from tui.console.activity_poll import ActivityPoll, LastReportPoll
 from tui.console.context import ConsoleContext
 from tui.console.history_poll import HistoryPoll
@@ -34,7 +35,7 @@ from tui.console.screens.tables import WIDE, TableBased
 from tui.console.widgets.lines import Lines
 from tui.console.widgets.table_view import TableView
 from tui.console.widgets.titled_panel import TitledPanel
-from tui.model.agent_version import older_version
+from tui.model.agent_version import runs_other_version
 from tui.model.fleet.fleet_layout import FleetLayout, RecentPeak, fleet_layout
 from tui.model.fleet.host_columns import host_columns, host_facts, host_order, host_search_text, place_columns
 from tui.model.fleet.host_summary import host_summary
@@ -334,7 +335,7 @@ class FleetView(TableBased[NodeRow]):
                 row.maintenance,
                 fields.patches,
                 fields.reboot_needed,
-                older_version(row.fields.level),
+                runs_other_version(row.fields),
             )
             needs.add(tuple(map(bool, optional)))
             needs.update(node_marks(row, holders=self.ctx.fleet.publishers))
@@ -420,7 +421,7 @@ class FleetView(TableBased[NodeRow]):
         return self.table.targets()
 
     def do_mark_all(self) -> None:
-        self.table.mark_all(self.ctx.workstation_filter())
+        self.table.mark_all(lambda row: may_be_workstation(row.fields))
         self.grid.repaint()
 
     def log_names(self) -> list[str]:

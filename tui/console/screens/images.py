@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING
 
 from agent.core.lists.images import IMAGES
 from agent.core.lists.listing import Query
-from agent.core.safe_text import clean
 from agent.views.images import VIEW, ImageRow
 from agent.views.spans import Line
 from discovery.errors import QuarterdeckError
+from discovery.text import clean
 from tui.console.context import ConsoleContext
 from tui.console.fleet_poll import Poll
 from tui.console.screens.base_view import ConsoleView

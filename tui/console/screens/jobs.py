@@ -7,10 +7,11 @@ from collections.abc import Callable
 from textual.widget import Widget
 
 from agent.core.lists.jobs import JobHost, output_lines
-from agent.core.safe_text import clean, pad, width, wrap
+from agent.core.safe_text import pad, width, wrap
 from agent.views.glyphs import RANK
 from agent.views.jobs import VIEW, JobRow
 from agent.views.spans import Line
+from discovery.text import clean
 from tui.console.context import ConsoleContext
 from tui.console.dialogs.base import TextDialog
 from tui.console.keymap import Action

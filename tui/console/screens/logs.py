@@ -10,7 +10,6 @@ from agent.views.daemons import DaemonRow, daemon_key
 from agent.views.logs import sources_locator
 from agent.views.node_row import NodeRow
 from agent.views.spans import Line, line_width
-from discovery.levels import HOST_JOURNAL, supports, too_old
 from tui.console import action_labels
 from tui.console.context import ConsoleContext
 from tui.console.keymap import Action
@@ -121,8 +120,6 @@ class LogsView(LogTable):
             self.ctx.show_status("no log of a live host is open")
         elif self._shows_journal():
             self.set_locator(sources_locator([self.log_name(host.id, host.name)]))
-        elif not supports(host.data, HOST_JOURNAL):
-            self.ctx.show_status(too_old(host.name, to="send its journal"), "error")
         else:
             self.set_locator(sources_locator([self.log_name(host.id, host.name, JOURNAL)]))
 

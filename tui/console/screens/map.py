@@ -13,6 +13,7 @@ from agent.views.locator import Locator
 from agent.views.node_row import NodeRow
 from agent.views.spans import Line
 from agent.views.status_lines import host_count
+from tui.client.workstations import may_be_workstation
 from tui.console.activity_poll import ActivityPoll
 from tui.console.context import ConsoleContext
 from tui.console.debounce import Debouncer
@@ -364,7 +365,7 @@ class MapView(ConsoleView):
             self._redraw()
 
     def do_mark_all(self) -> None:
-        self.table.mark_all(self.ctx.workstation_filter())
+        self.table.mark_all(lambda row: may_be_workstation(row.fields))
         self._redraw()
 
     def copy_text(self) -> str:

@@ -8,9 +8,9 @@ from functools import partial
 
 from agent.core.lists.listing import Query
 from agent.core.lists.suggestions import SUGGESTIONS
-from agent.core.safe_text import clean
 from agent.views.checks import CheckRow
 from discovery.errors import LocalError
+from discovery.text import clean
 from discovery.wording import counted, some_names
 from tui.console.dialogs.checklists import Pick
 from tui.console.dialogs.form import SHORT_FIELD, Field, Form

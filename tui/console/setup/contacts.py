@@ -8,9 +8,9 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from agent.core.ops.secret_args import NAME_PATTERN, NAME_RULE
-from agent.core.safe_text import clean
 from agent.secrets.contact_url import url_problem
 from discovery.errors import LocalError, QuarterdeckError
+from discovery.text import clean
 from tui.console.dialogs.form import Field, Form
 from tui.console.messages import OpenDialog
 from tui.console.setup.flow import SetupFlow

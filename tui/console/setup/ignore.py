@@ -5,9 +5,9 @@ from __future__ import annotations
 import glob
 from collections.abc import Mapping, Sequence
 
-from agent.core.safe_text import clean
 from agent.views.daemons import DaemonRow
 from agent.views.disks import DiskRow
+from discovery.text import clean
 from discovery.wording import some_names
 from tui.console.dialogs.form import Form
 from tui.console.messages import OpenDialog

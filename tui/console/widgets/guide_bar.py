@@ -7,8 +7,8 @@ from string import Formatter
 
 from textual.containers import VerticalGroup
 
-from agent.core.safe_text import clean
 from agent.views.spans import Line, line_width
+from discovery.text import clean
 from tui.console.guide import GuideState, Hint, Notice
 from tui.console.widgets.lines import Lines
 from tui.console.widgets.titled_panel import LinesPanel

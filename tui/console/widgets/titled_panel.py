@@ -15,8 +15,8 @@ from textual.message import Message
 from textual.strip import Strip
 from textual.widget import Widget
 
-from agent.core.safe_text import clean
 from agent.views.spans import Line, line_width
+from discovery.text import clean
 from tui.console.widgets.lines import Themed, paint
 from tui.model.line_layout import as_line, centre, clip, wrapped
 

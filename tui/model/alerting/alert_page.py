@@ -11,9 +11,7 @@ from agent.views.alerts import STATES, AlertRow
 from agent.views.spans import Line
 from tui.model.line_layout import labelled_lines, wrapped
 
-NO_DECISIONS = (
-    "unknown: the host that sends this alert didn't respond, or a host runs 0.6.0 or older; see `qd nodes`"
-)
+NO_DECISIONS = "unknown: the host that sends this alert didn't respond; see `qd nodes`"
 DECISION_ROLES = {SENT: "alive", HELD: "warn", LEFT_OUT: "soft"}
 DECISION_CELLS = len(LEFT_OUT) + 2
 MIN_REASON_CELLS = 10

@@ -7,15 +7,15 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
 from agent.core import formatting
-from agent.core.lists.daemons import HOST_KINDS
 from agent.core.lists.listing import NO_OUTAGES, Note
-from agent.core.safe_text import clean, elide, pad, shorten_reason, width
+from agent.core.safe_text import elide, pad, shorten_reason, width
 from agent.core.unanswered import is_mesh_source, mesh_source
 from agent.views.failures import FailureRow, Failures
 from agent.views.glyphs import UNICODE, Glyphs
 from agent.views.node_row import NodeRow
 from agent.views.polled_rows import PollResponse
 from agent.views.spans import Line, line_width, merge_spans
+from discovery.text import clean
 
 TIMELINE_MS = 3_600_000
 REASON_MIN_CELLS = 12
@@ -47,16 +47,9 @@ class FleetFailures(Failures):
         self._by_host: dict[str, list[FailureRow]] = {}
         self._indexed_version = self.version
         self._outage_notes: list[Note] = []
-        self._service_failures: dict[str, FailureRow] = {}
-        """Failures of units and containers in the last hour. A host of 0.6.0 only lists ongoing failures."""
 
     def fold_stepwise(self, response: PollResponse, now: float) -> Iterator[FailureRow]:
         yield from super().fold_stepwise(response, now)
-        self._service_failures = {
-            key: failure
-            for key, failure in (self._service_failures | self.rows).items()
-            if failure.source in HOST_KINDS and _is_in_timeline(failure, now)
-        }
         self._outage_notes = [note for note in self._gaps.notes if note.code == NO_OUTAGES]
         self.version += 1
 
@@ -65,7 +58,7 @@ class FleetFailures(Failures):
         if self._indexed_version != self.version:
             self._indexed_version = self.version
             self._by_host = {}
-            for failure in (self._service_failures | self.rows).values():
+            for failure in self.rows.values():
                 self._by_host.setdefault(failure.node_id, []).append(failure)
 
         mesh = mesh_source(host.mesh)
@@ -86,11 +79,6 @@ class FleetFailures(Failures):
             if note.node == mesh or not is_mesh_source(note.node):
                 return clean(note.text)
         return ""
-
-
-def _is_in_timeline(failure: FailureRow, now: float) -> bool:
-    age_ms = failure.age_ms(now)
-    return age_ms is not None and age_ms < TIMELINE_MS
 
 
 def quiet_mark(glyphs: Glyphs) -> str:

@@ -18,7 +18,7 @@ from agent.views.node_row import NodeRow
 from agent.views.spans import Line, line_width
 from agent.views.table import CellContext
 from discovery.lifecycle import CauseCode
-from tui.model.agent_version import older_version
+from tui.model.agent_version import runs_other_version
 from tui.model.charts.failure_ring import HostFailures, timeline
 from tui.model.charts.meters import PERCENT_CELLS, labelled_meter, percent, sparkline
 
@@ -148,9 +148,8 @@ def _services(failing_services: FailingServices, row: NodeRow, context: CellCont
 
 
 def _build(row: NodeRow, context: CellContext, cells: int) -> Line:
-    version = older_version(row.number("level"))
-    if version:
-        return [(f"{version}, older", "warn")]
+    if runs_other_version(row.fields):
+        return [(elide("other version", cells, context.glyphs.ellipsis), "warn")]
     return [(elide(row.fields.build or formatting.UNKNOWN, cells, context.glyphs.ellipsis), "soft")]
 
 

@@ -10,7 +10,7 @@ from agent.views.fleet_columns import FLEET, FLEET_HIDDEN, fleet_facts
 from agent.views.glyphs import PROBLEM, RANK
 from agent.views.node_row import NodeRow, node_marks
 from agent.views.table import CellContext, Column
-from tui.model.agent_version import older_version
+from tui.model.agent_version import runs_other_version
 from tui.model.fleet.graphic_cells import FailingServices, FailureLookup, with_graphic_cell
 
 FIRST_COLUMNS = (
@@ -67,7 +67,7 @@ def host_facts(rows: list[NodeRow], me: str, publishers: Collection[str]) -> fro
     badge `publisher` doesn't.
     """
     facts = fleet_facts(rows, me, publishers)
-    if any(row.is_host and older_version(row.number("level")) for row in rows):
+    if any(row.is_host and runs_other_version(row.fields) for row in rows):
         facts |= {"builds", "older"}
     return facts if any(map(node_marks, rows)) else facts - {"marks"}
 

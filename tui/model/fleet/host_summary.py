@@ -10,7 +10,7 @@ from agent.views.glyphs import Glyphs
 from agent.views.node_detail import node_detail
 from agent.views.node_row import NodeRow, node_marks
 from agent.views.spans import Line, fit_pieces, line_width
-from tui.model.agent_version import older_version
+from tui.model.agent_version import runs_other_version
 
 
 def host_summary(
@@ -49,16 +49,15 @@ def _mark_pieces(row: NodeRow, fleet: Fleet, reason: str, glyphs: Glyphs) -> lis
     """
     marks = node_marks(row, fleet.my_id, fleet.publishers, glyphs.lease)
     pieces = [[(word, role), (f" {advice}", "text")] for word, role, advice in marks if role == "hot"]
-    version = older_version(row.fields.level)
-    if version:
-        pieces.append([(f"version {version}, older than this console", "warn")])
+    if runs_other_version(row.fields):
+        pieces.append([("another version than this console", "warn")])
     return pieces + [[(word, "soft")] for word, role, _ in marks if role != "hot" and word not in reason]
 
 
 def _facts(row: NodeRow) -> list[str | None]:
     fields = row.fields
     build = f"build {fields.build[:6]}" if fields.build else ""
-    if build and fields.fresh and row.present and not older_version(row.fields.level):
+    if build and fields.fresh and row.present and not runs_other_version(fields):
         build += ", up to date"
     hostname = "" if row.host == row.name else row.host
     tags = " ".join(f"{key}={value}" for key, value in sorted(row.tags.items()))

@@ -12,11 +12,11 @@ from agent.core.formatting import finite_number, mappings
 from agent.core.lists.changes import CHANGES, ListedChange
 from agent.core.lists.list_spec import Row
 from agent.core.lists.nodes import ListedNode, decode_node
-from agent.core.safe_text import clean
 from agent.process.event import blank_event
 from agent.process.masking import Source, mask
 from agent.process.system.log_levels import level_of
 from agent.views.events import EventRow
+from discovery.text import clean
 
 if TYPE_CHECKING:
     from agent.core.api.audit import AuditRecord

@@ -13,10 +13,10 @@ from dataclasses import dataclass, field
 from agent.core import formatting
 from agent.core.api.past import PastFrame, PastRow
 from agent.core.formatting import list_of, mappings
-from agent.core.safe_text import clean
 from agent.core.unanswered import Unanswered
 from agent.views.polled_rows import ROWS_MAX, SILENT_MAX
 from discovery.bounded_dict import BoundedDict
+from discovery.text import clean
 from discovery.wording import counted
 
 logger = logging.getLogger(__name__)

@@ -7,11 +7,12 @@ from collections.abc import Mapping
 from agent.core import formatting
 from agent.core.api.node_page import NodePage
 from agent.core.formatting import finite_number
-from agent.core.safe_text import clean, pad, shorten
+from agent.core.safe_text import pad, shorten
 from agent.views.fleet import Fleet
 from agent.views.glyphs import Glyphs
 from agent.views.node_row import NodeRow
 from agent.views.spans import Line
+from discovery.text import clean
 from tui.model.host_page import node_sections
 from tui.model.host_page.facts import reporter_name
 from tui.model.page_parts import column_cells, fact

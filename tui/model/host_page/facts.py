@@ -9,7 +9,7 @@ from agent.core import formatting
 from agent.core.api.node_page import LastVitals, NodePage
 from agent.core.formatting import finite_number, metric_text
 from agent.core.host_metrics import HOST_METRICS
-from agent.core.safe_text import clean, shorten_reason, wrap
+from agent.core.safe_text import shorten_reason, wrap
 from agent.views.daemons import capacity_text
 from agent.views.event_columns import event_sign
 from agent.views.events import EventRow
@@ -17,6 +17,7 @@ from agent.views.fleet import Fleet
 from agent.views.glyphs import Glyphs
 from agent.views.node_row import NodeRow, node_marks
 from agent.views.spans import Line, line_width
+from discovery.text import clean
 from tui.model.host_page.last_seen import load_phrases
 from tui.model.page_parts import fact
 

@@ -8,7 +8,7 @@ from agent.core.lists.checks import CHECKS
 from agent.core.lists.disks import OK
 from agent.core.lists.images import IMAGES
 from agent.core.lists.patches import PATCHES
-from agent.core.safe_text import clean, pad, shorten, wrap
+from agent.core.safe_text import pad, shorten, wrap
 from agent.host.changes.hint import hint_text, is_bookkeeping
 from agent.views.cells import load_role
 from agent.views.checks import STATES, CheckRow
@@ -18,6 +18,7 @@ from agent.views.hardware import VERDICTS, HardwareRow
 from agent.views.patches import PatchRow
 from agent.views.spans import Line, line_width
 from agent.views.table import CellContext
+from discovery.text import clean
 from discovery.wording import counted
 from tui.model.host_page import selection
 from tui.model.host_page.node_sections import wrapped

@@ -9,10 +9,11 @@ from agent.core.api.node_page import LastCommand, LastSeen, LastVitals, NodePage
 from agent.core.formatting import finite_number, mappings
 from agent.core.lists.processes import PROCESSES
 from agent.core.quantities import size_text
-from agent.core.safe_text import clean, shorten, width, wrap
+from agent.core.safe_text import shorten, width, wrap
 from agent.process.system.log_levels import level_of
 from agent.views.glyphs import Glyphs
 from agent.views.spans import Line
+from discovery.text import clean
 from tui.model.host_page import service_sections
 from tui.model.host_page.page_data import rows_of
 

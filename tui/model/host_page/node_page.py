@@ -13,7 +13,7 @@ from agent.core.api.history import LoadSeries
 from agent.core.formatting import finite_number
 from agent.core.lists import LISTS, WATCHED
 from agent.core.lists.problem import Problem, Rank
-from agent.core.safe_text import clean, pad, shorten, wrap
+from agent.core.safe_text import pad, shorten, wrap
 from agent.views.cells import load_role
 from agent.views.fleet import Fleet
 from agent.views.glyphs import UNICODE, UNSEEN, Glyphs, bar
@@ -21,6 +21,7 @@ from agent.views.graph import load_graph, load_graphs, read_shares
 from agent.views.node_detail import node_detail
 from agent.views.node_row import NodeRow
 from agent.views.spans import Line
+from discovery.text import clean
 from tui.model.host_page import (
     engine_sections,
     facts,

@@ -13,17 +13,17 @@ from agent.core.api.engine_snapshot import DrainStatus, MaintenanceStatus
 from agent.core.api.node_page import NodePage
 from agent.core.formatting import finite_number
 from agent.core.lists.failures import FAILURES
-from agent.core.safe_text import clean, elide, pad, width, wrap
+from agent.core.safe_text import elide, pad, width, wrap
 from agent.views import daemon_columns
 from agent.views.daemons import DaemonRow, Daemons, daemon_key, saturation
 from agent.views.failures import FailureRow
 from agent.views.glyphs import Glyphs
 from agent.views.spans import Line, line_width
+from discovery.text import clean
 from discovery.wording import counted
 from tui.model.charts.failure_ring import failure_reason, repetition_key
 from tui.model.host_page import selection
 from tui.model.host_page.page_data import rows_of
-from tui.model.host_page.replica_sections import copy_count
 from tui.model.host_page.selection import ITEMS_MAX, limited_items
 from tui.model.page_parts import column_cells, name_cell, overflow_lines, reason_lines
 
@@ -215,7 +215,7 @@ def replicas(doc: NodePage, cells: int, glyphs: Glyphs) -> list[Line]:
     rows = sorted(limited_items(items), key=lambda replica: clean(replica.get("chain")))
     name_cells = column_cells((clean(replica.get("chain")) for replica in rows), max(10, cells // 2))
     for replica in rows:
-        held = copy_count(replica)
+        held = finite_number(replica.get("held"))
         desired = finite_number(replica.get("desired"))
         counts = "/".join(
             formatting.UNKNOWN if count is None else f"{count:.0f}" for count in (held, desired)

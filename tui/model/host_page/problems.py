@@ -12,7 +12,7 @@ import msgspec
 from agent.core import formatting
 from agent.core.lists.problem import Problem, Rank, worst
 from agent.core.lists.unwatched import UNWATCHED, is_lasting_gap_shown
-from agent.core.safe_text import clean, wrap
+from agent.core.safe_text import wrap
 from agent.host.changes.hint import likely_cause
 from agent.views.daemons import capacity_text
 from agent.views.node_causes import DAEMON_CODES
@@ -20,6 +20,7 @@ from agent.views.node_detail import node_detail
 from agent.views.node_row import READ_ONLY_MARK, node_marks
 from agent.views.spans import Line, fit_pieces, justify, line_width
 from discovery.lifecycle import CauseCode
+from discovery.text import clean
 from tui.model.fleet.problem_items import ProblemItem, count_label, problem_lines, state_title
 from tui.model.host_page import node_sections, selection
 from tui.model.host_page.content import HostState, PanelContent, PanelRow, with_load_state

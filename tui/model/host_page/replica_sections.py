@@ -7,8 +7,8 @@ from collections.abc import Mapping
 from agent.core.api.engine_snapshot import ReplicaStatus
 from agent.core.api.node_page import NodePage
 from agent.core.formatting import finite_number
-from agent.core.safe_text import clean
 from agent.views.node_row import NodeRow
+from discovery.text import clean
 
 REPLICAS_MAX = 1_000
 
@@ -35,17 +35,8 @@ def held_chains(doc: NodePage | None, row: NodeRow) -> list[tuple[str, str]]:
     return sorted(descriptions.items())
 
 
-def copy_count(replica: ReplicaStatus) -> float | None:
-    """Returns the number of nodes that store a copy of a replicated log; None if it is unknown."""
-    count = finite_number(replica.get("held"))
-    holders = replica.get("holders")
-    if count is None and isinstance(holders, list):
-        return len(holders)  # Agents of 0.2.0 send no count.
-    return count
-
-
 def _describe(replica: ReplicaStatus) -> str:
-    count = copy_count(replica)
+    count = finite_number(replica.get("held"))
     desired = finite_number(replica.get("desired"))
     leader = clean(replica.get("leader"))
     phrases = []

@@ -121,7 +121,7 @@ class HostReport:
             return None
         document = with_lists(self.page, self.lists())
         failed = {name: source for name, source in self.sources.items() if source.error}
-        failed.pop("images", None)  # an optional count, which hosts before 0.7.0 lack
+        failed.pop("images", None)  # an optional count
         document["denied"] = [name for name, source in failed.items() if source.is_denied]
         document["unanswered"] = [name for name, source in failed.items() if not source.is_denied]
         return document

@@ -6,11 +6,11 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from agent.core.api.node_page import NodePage
 from agent.core.formatting import mappings
-from agent.core.safe_text import clean
 from agent.views.chains import ChainRow
 from agent.views.daemons import DaemonRow
 from agent.views.meshes import MeshRow
 from agent.views.node_row import NodeRow
+from discovery.text import clean
 from tui.model.ops.blast_radius import forecast
 
 Pages = Mapping[str, NodePage]

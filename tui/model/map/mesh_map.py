@@ -15,7 +15,7 @@ from agent.views.meshes import MeshRow
 from agent.views.node_row import NodeRow
 from agent.views.spans import Line, fit_pieces, line_width
 from discovery.wording import counted
-from tui.model.agent_version import older_version
+from tui.model.agent_version import runs_other_version
 from tui.model.charts.failure_ring import FleetFailures
 from tui.model.map.map_layout import MeshShape
 from tui.model.map.map_links import MeshLink, link_to
@@ -86,9 +86,9 @@ class MapMesh:
         fresh = reports.count(True)
         if stale:
             return [(counted(stale, "STALE build"), "warn")]
-        older = [row for row in self.all_rows if row.present and older_version(row.number("level"))]
-        if older:
-            return [(f"{counted(len(older), 'node')} with an older version", "warn")]
+        others = [row for row in self.all_rows if row.present and runs_other_version(row.fields)]
+        if others:
+            return [(f"{counted(len(others), 'node')} with another version", "warn")]
         if not fresh:
             return []
         if fresh < len(reports):

@@ -17,7 +17,6 @@ from agent.core.ops.message import VERBS
 from agent.views.chains import ChainRow
 from agent.views.meshes import MeshRow
 from agent.views.node_row import NodeRow
-from discovery.levels import STANDING_IN, supports
 from discovery.wording import counted
 from tui.model.ops.node_effects import (
     NAMES_MAX,
@@ -357,11 +356,7 @@ def next_holder(view: Iterable[NodeRow], mesh: str, excluded_ids: Collection[str
     candidates = [
         row
         for row in view
-        if row.mesh == mesh
-        and (row.kind in LEASE_KINDS or supports(row.data, STANDING_IN))
-        and row.present
-        and row.state != "updating"
-        and row.id not in excluded_ids
+        if row.mesh == mesh and row.present and row.state != "updating" and row.id not in excluded_ids
     ]
     ranks = {kind: rank for rank, kind in enumerate(LEASE_KINDS)}
     return min(candidates, key=lambda row: (ranks.get(row.kind, len(ranks)), row.id), default=None)

@@ -7,10 +7,9 @@ from collections import deque
 from collections.abc import Sequence
 from typing import Literal, NamedTuple
 
-from agent.core.safe_text import clean
-from agent.process.host_text import HOST_ERRORS
 from agent.views.node_row import NodeRow
-from tui.model.ops.output_mux import printable
+from discovery.text import clean
+from tui.model.ops.output_mux import clean_lines
 
 Stream = Literal["out", "err"]
 RunState = Literal["waiting", "running", "succeeded", "failed", "stopped"]
@@ -30,7 +29,7 @@ class OutputLine(NamedTuple):
 def _displayed_text(raw: str) -> str:
     """Removes control sequences. A progress bar that redraws its line keeps only its last state."""
     last_state = raw.rstrip("\r").rpartition("\r")[2]
-    return printable(last_state).expandtabs()
+    return clean_lines(last_state).expandtabs()
 
 
 class HostRun:
@@ -48,7 +47,9 @@ class HostRun:
         self._lines: deque[OutputLine] = deque(maxlen=max_lines)
         self._line_count = 0
         self._unterminated = dict.fromkeys(STREAMS, "")
-        self._decoders = {stream: codecs.getincrementaldecoder("utf-8")(HOST_ERRORS) for stream in STREAMS}
+        self._decoders = {
+            stream: codecs.getincrementaldecoder("utf-8")("backslashreplace") for stream in STREAMS
+        }
 
     @property
     def is_finished(self) -> bool:

@@ -11,7 +11,7 @@ import msgspec
 from agent.core.formatting import finite_number
 from agent.core.lists.jobs import JobHost, ListedJob, is_busy, stage_text
 from agent.core.lists.nodes import ListedNode
-from agent.core.safe_text import clean
+from discovery.text import clean
 from discovery.wording import counted
 
 ENDED_STATES = ("done", "failed", "cancelled")

@@ -6,9 +6,9 @@ from collections.abc import Sequence
 
 from agent.core.ops.message import VERBS, role_suffices
 from agent.core.rights import max_role_for
-from agent.core.safe_text import clean
 from agent.views.glyphs import UNSEEN
 from agent.views.node_row import NodeRow
+from discovery.text import clean
 from discovery.wording import counted
 
 NAMES_MAX = 4

@@ -9,12 +9,11 @@ from __future__ import annotations
 import codecs
 import hashlib
 import re
-import unicodedata
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from itertools import zip_longest
 
-from agent.process.host_text import HOST_ERRORS
+from discovery.text import clean
 from discovery.wording import some_names
 
 SILENT_S = 0.5
@@ -24,16 +23,13 @@ DIFFERENCE_CHARS = 80
 NAMES_MAX = 12
 ESCAPE_SEQUENCE = re.compile(r"\x1b(?:\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b]*(?:\x07|\x1b\\)|[@-Z\\^_])")
 """Sequences that a terminal would execute."""
-DROPPED_CATEGORIES = frozenset({"Cc", "Cf", "Cs", "Co", "Cn", "Zl", "Zp"})
+_CELL = re.compile(r"[^\n\t]+")
 
 
-def printable(text: str) -> str:
-    """Removes escape sequences, control characters and bidirectional overrides. Keeps line breaks and tabs."""
+def clean_lines(text: str) -> str:
+    """Removes escape sequences from a command's output, and applies `clean` between its line breaks and tabs."""
     text = ESCAPE_SEQUENCE.sub("", text).replace("\r\n", "\n").replace("\r", "\n")
-    unsafe_chars = [
-        char for char in set(text) if char not in "\n\t" and unicodedata.category(char) in DROPPED_CATEGORIES
-    ]
-    return text.translate(dict.fromkeys(map(ord, unsafe_chars))) if unsafe_chars else text
+    return _CELL.sub(lambda match: clean(match[0]), text)
 
 
 class HostOutput:
@@ -54,13 +50,15 @@ class HostOutput:
         self.sample = ""
         """The first SAMPLE_CHARS characters of stdout."""
         self._stdout_hash = hashlib.sha256()
-        self._decoders = {name: codecs.getincrementaldecoder("utf-8")(HOST_ERRORS) for name in ("out", "err")}
+        self._decoders = {
+            name: codecs.getincrementaldecoder("utf-8")("backslashreplace") for name in ("out", "err")
+        }
 
     def feed(self, stream: str, data: bytes, now: float, last: bool = False) -> None:
         """Buffers a chunk of output. `last` is True for the stream's final chunk."""
         if stream == "out":
             self._stdout_hash.update(data)
-        text = printable(self._decoders[stream].decode(data, last))
+        text = clean_lines(self._decoders[stream].decode(data, last))
         if text:
             self.pending.append((stream, text))
             self.size += len(text)

@@ -18,7 +18,7 @@ GUEST_MANAGERS = {
 }
 """Units which show that a host runs guests, by product."""
 GUEST_ENGINES = frozenset({"proxmox", "libvirt", "lxc"})
-"""Products whose guests an agent lists since 0.7.0."""
+"""Products whose guests an agent lists."""
 GUEST_UNITS = ("pve-container@*",)
 """Units of single guests. Their manager decides whether they start at boot, so they never appear as enabled."""
 CEPH_UNITS = ("ceph-osd@*", "ceph-*@osd.*")

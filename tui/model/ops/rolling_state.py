@@ -13,9 +13,9 @@ from agent.core.formatting import mappings
 from agent.core.lists.daemons import DAEMONS, ListedDaemon
 from agent.core.lists.nodes import ListedNode, decode_node
 from agent.core.ops.message import VERBS
-from agent.core.safe_text import clean
 from agent.views.node_causes import causes_of
 from discovery.lifecycle import Cause, CauseCode
+from discovery.text import clean
 from discovery.wording import some_names
 
 NOT_TRIED = "not_tried"

@@ -10,8 +10,8 @@ from agent.core.lists.daemons import HOST_KINDS
 from agent.core.lists.decode_row import decode_row
 from agent.core.lists.services import KINDS, ListedService
 from agent.core.ops.message import VERBS
-from agent.core.safe_text import clean
 from discovery.errors import Refused
+from discovery.text import clean
 from discovery.wording import counted
 from tui.model.ops.blast_radius import Forecast, effect_counts
 

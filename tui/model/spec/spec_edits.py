@@ -7,10 +7,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
-from agent.core.safe_text import clean
 from agent.spec.parser import read_spec
 from agent.spec.spec_file import CheckSpec, FleetSpec
 from discovery.errors import LocalError
+from discovery.text import clean
 from tui.model.spec.check_entries import Entry, entry_text
 from tui.model.spec.spec_document import SpecDocument
 
@@ -81,7 +81,6 @@ class SetCheckEnabled:
         if self.is_in(spec):
             return
         if self.enabled:
-            # Without the key, 0.5.0 can read the spec again.
             document.reset_key("check", index, "enabled", True)
         else:
             document.set_key("check", index, "enabled", False)

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 
 from agent.alerts.silence.alert_silence import alert_locator
 from agent.core.ops.message import VERBS
-from agent.core.safe_text import clean
 from agent.views.alerts import AlertRow
+from discovery.text import clean
 from discovery.wording import counted
 from tui.model.ops.blast_radius import Forecast
 from tui.ops.prepare.operations import AlertOperation, FleetView, Prepared, SilenceOperation

@@ -21,12 +21,11 @@ from agent.core.lists.listing import Query
 from agent.core.lists.services import SERVICES
 from agent.core.ops.job_args import ImageArgs
 from agent.core.ops.message import VERBS
-from agent.core.safe_text import clean
 from agent.views.chains import Chains
 from agent.views.daemons import Daemons
 from agent.views.node_row import NodeRow
 from discovery.errors import QuarterdeckError, Refused
-from discovery.levels import GUESTS, supports
+from discovery.text import clean
 from tui.model.host_page.replica_sections import held_chains
 from tui.model.ops.reboot_warnings import GUEST_ENGINES, reboot_warnings
 from tui.model.ops.service_ref import is_daemon
@@ -126,9 +125,7 @@ class _DetailReader:
                 await read()
         except (QuarterdeckError, TimeoutError) as error:
             logger.debug("a request for the preview failed: %r", error)
-            # A version without that list also lacks the feature that the warning is about.
-            is_unsupported = isinstance(error, Refused) and error.code in ("unknown_method", "old_build")
-            if subject and not is_unsupported:
+            if subject:
                 reason = clean(str(error)) or "no response"
                 self.details.warnings.append(f"can't determine {subject}: {reason}")
 
@@ -196,7 +193,7 @@ class _DetailReader:
         incomplete = {*listing.missing.names, *(each.node for each in listing.unread if not each.is_absent)}
         for host in hosts:
             unread = {each.source for each in listing.unread if each.node == host.name}
-            listed_engines = GUEST_ENGINES - unread if supports(host.data, GUESTS) else ()
+            listed_engines = GUEST_ENGINES - unread
             warnings = reboot_warnings([each for each in services if each.node_id == host.id], listed_engines)
             if host.name in incomplete:
                 warnings.insert(

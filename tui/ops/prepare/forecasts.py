@@ -10,8 +10,8 @@ from dataclasses import replace
 from typing import Any
 
 from agent.core.formatting import age
-from agent.core.safe_text import clean
 from agent.views.node_row import NodeRow
+from discovery.text import clean
 from discovery.wording import some_names
 from tui.model.host_page.replica_sections import chain_text
 from tui.model.ops.blast_radius import Forecast, data_age_ms, forecast

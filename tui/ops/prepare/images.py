@@ -8,8 +8,8 @@ import msgspec
 
 from agent.core.api.jobs import ImagePlan
 from agent.core.ops.job_args import ALL_SERVICES, ImageArgs
-from agent.core.safe_text import clean
 from agent.views.node_row import NodeRow
+from discovery.text import clean
 from tui.exit_codes import FAILED, USAGE, Fail
 from tui.ops.prepare.operations import Details, JobOperation
 

@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 from agent.core.ops.message import VERBS
-from agent.core.safe_text import clean
 from agent.views.jobs import JobRow
+from discovery.text import clean
 from discovery.wording import counted
 from tui.model.ops.blast_radius import Forecast
 from tui.model.ops.job_plan import cancel_warnings
+from tui.ops.one_version import require_upgraded
 from tui.ops.prepare.operations import FleetView, JobControlOperation, Prepared
 
 
 def prepare_job_control(operation: JobControlOperation, view: FleetView) -> Prepared:
     jobs = operation.jobs
+    if operation.verb == "job_resume":
+        for job in jobs:
+            require_upgraded((row.fields for row in view.rows.values()), job.mesh)
     lines = [
         (f"{job.command}, {job.progress} done", _effect(operation, job, view.mesh_option(job.mesh)))
         for job in jobs

@@ -4,18 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from agent.core.ops.job_args import HOSTS_MAX, SETTLE_MS
+from agent.core.ops.job_args import HOSTS_MAX
 from agent.core.ops.job_batches import batch_size, plan_batches, plan_in_order, tag_key
 from agent.core.restrictions import Effect, require_allowed
 from agent.core.rights import ADMIN, require_max_role
-from agent.core.safe_text import clean
 from agent.views.node_row import NodeRow
 from discovery.errors import Refused
-from discovery.levels import IMAGE_UPDATES, PATCHING, SETTLING, supports, too_old
+from discovery.text import clean
 from discovery.wording import counted, some_names
 from tui.exit_codes import UNREACHABLE, USAGE, Fail
 from tui.model.ops.blast_radius import Forecast, data_age_ms, forecast
 from tui.model.ops.job_plan import plan_text
+from tui.ops.one_version import require_upgraded
 from tui.ops.prepare.forecasts import COMMAND_TEXTS, hosts_title
 from tui.ops.prepare.images import check_image_selection, image_effects
 from tui.ops.prepare.operations import Details, FleetView, JobOperation, Prepared
@@ -49,16 +49,15 @@ def prepare_job(job: JobOperation, view: FleetView, details: Details) -> Prepare
     if not job.is_named:
         hosts.sort(key=lambda host: host.id == view.receiver_id)  # the user follows the job through that host
     batches = _batches(job, hosts, warnings)
-    receiver = view.rows.get(view.receiver_id)
-    if "patch" in job.fields:
-        _require_level(job, PATCHING, "patch", hosts, receiver)
+    try:
+        require_upgraded((row.fields for row in view.rows.values()), hosts[0].mesh)
+    except Refused as error:
+        raise JobRefused(hosts, {host.id: error for host in hosts}) from None
     if job.images is not None:
-        live = [
-            row for row in view.rows.values() if row.is_host and row.present and row.mesh == hosts[0].mesh
-        ]
-        _require_level(job, IMAGE_UPDATES, "update images", live, receiver)
         check_image_selection(job, job.images, hosts, details)
-    settle_fields = _settle_fields(job, hosts, receiver, warnings)
+    fields = dict(job.fields)
+    if job.options.settle_ms is not None:
+        fields["settle_ms"] = job.options.settle_ms
 
     warnings += details.warnings
     for host in hosts:
@@ -76,7 +75,7 @@ def prepare_job(job: JobOperation, view: FleetView, details: Details) -> Prepare
         refusal=refusal.sentence if refusal else "",
         order_text=plan_text(job.fields, job.options, batches, names),
     )
-    return Prepared(effects, batches, {**job.fields, **settle_fields}, details, refusal)
+    return Prepared(effects, batches, fields, details, refusal)
 
 
 def _obstacle_refusal(hosts: Sequence[NodeRow], details: Details) -> Refused | None:
@@ -159,42 +158,6 @@ def _batches(job: JobOperation, hosts: Sequence[NodeRow], warnings: list[str]) -
     groups = {host.id: host.tags.get(key, "") for host in hosts}
     plan = plan_in_order if job.is_named else plan_batches
     return plan(host_ids, size, groups.__getitem__)
-
-
-def _require_level(
-    job: JobOperation, level: int, feature: str, hosts: Sequence[NodeRow], receiver: NodeRow | None
-) -> None:
-    """Raises JobRefused `old_build` if a host, or the node that receives the job, is too old to read the job."""
-    if receiver is not None and not supports(receiver.data, level):
-        old = [receiver.name]
-    else:
-        old = [host.name for host in hosts if not supports(host.data, level)]
-    if old:
-        refusal = Refused("old_build", f"{job.verb}: {too_old(*old, to=feature)}")
-        raise JobRefused(hosts, {host.id: refusal for host in hosts})
-
-
-def _settle_fields(
-    job: JobOperation, hosts: Sequence[NodeRow], receiver: NodeRow | None, warnings: list[str]
-) -> dict[str, int]:
-    """Returns `{"settle_ms": …}` for a job's `--settle` option, or `{}` if it is unset or the hosts' default.
-
-    A default is omitted because agents of version 0.3.0 can't read the argument. They behave as if it were 0.
-    """
-    settle_ms = job.options.settle_ms
-    old = [host.name for host in hosts if not supports(host.data, SETTLING)]
-    if settle_ms is None:
-        if old:
-            warnings.append(
-                f"{some_names(old)}: an older version, which only waits until the services run again"
-            )
-        return {}
-    is_default_of_old_hosts = settle_ms == 0 and len(old) == len(hosts)
-    is_default_of_new_hosts = settle_ms == SETTLE_MS and not old
-    if is_default_of_old_hosts or is_default_of_new_hosts:
-        return {}
-    _require_level(job, SETTLING, "take --settle", hosts, receiver)
-    return {"settle_ms": settle_ms}
 
 
 def _host_lines(

@@ -214,7 +214,7 @@ class Prepared:
     batches: Sequence[Sequence[str]] = ()
     """For a job: the ids of the participating hosts, grouped into batches in execution order."""
     fields: Mapping[str, object] = field(default_factory=dict)
-    """For a job: the arguments to send, limited to those that the hosts' versions support."""
+    """For a job: the arguments to send."""
     details: Details = field(default_factory=Details)
     """For a job: the data from its hosts, which a dry run prints."""
     refusal: Refused | None = None

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import pytest
 
-from tui.model.ops.output_mux import SILENT_S, TURN_S, HostOutput, OutputMux, printable, summary
+from tui.model.ops.output_mux import SILENT_S, TURN_S, HostOutput, OutputMux, clean_lines, summary
 
 
 def outputs(*names: str) -> list[HostOutput]:
@@ -96,7 +96,7 @@ def test_host_that_differs_from_the_rest_is_named_with_the_first_line_that_does(
     ],
 )
 def test_host_output_has_no_escape_sequences(text: str, shown: str) -> None:
-    assert printable(text) == shown
+    assert clean_lines(text) == shown
 
 
 def test_character_split_between_chunks_is_decoded() -> None:

@@ -6,7 +6,6 @@ import asyncio
 import logging
 import shlex
 import time
-from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 import click
@@ -193,7 +192,7 @@ async def _connect_to_inviter(token: Token) -> tuple[Link, list[Addr]]:
     """Connects to the agent that issued the token.
 
     Returns (link, addresses), where the agent's addresses start with the one that responded. Loopback addresses are
-    omitted if there are others, because `qd deploy` of 0.3.0 tunnels only this call through its ssh connection.
+    omitted if there are others, because they may lead to the agent only through a temporary ssh tunnel.
     """
     from agent.process.system.addresses import is_loopback
     from discovery.links import dial
@@ -363,8 +362,7 @@ async def _rotate(scope: Scope) -> int:
         require_mesh(client, scope.mesh, "rotate-key")
         before = await client.ask(KEYS, Empty())
         signer = await scope.signer()
-        away_summary = (await all_nodes(client, client.mesh, away=False)).get("away")
-        away = _away_names(away_summary, before["away"])
+        away = _away_names((await all_nodes(client, client.mesh, away=False))["away"])
         if away:
             print_notice(
                 f"away: {away}; they can rejoin within {span_text(retire_ms)}, after which they need a new `qd invite`"
@@ -415,14 +413,9 @@ async def _wait_for_dead_to_expire(client: Client, keys: KeysResponse) -> KeysRe
     return keys
 
 
-def _away_names(away_summary: AwaySummary | None, dead: Sequence[str]) -> str:
-    """Returns the names of the offline nodes, which may miss the new key.
-
-    Older agents send no `away_summary`. The fallback, `dead`, has only the nodes that stopped in the last minute.
-    """
-    if not isinstance(away_summary, dict):
-        return ", ".join(dead)
-    return some_names((str(name) for name, _ in away_summary["named"]), total=away_summary["count"])
+def _away_names(summary: AwaySummary) -> str:
+    """Returns the names of the offline nodes, which may miss the new key."""
+    return some_names((name for name, _ in summary["named"]), total=summary["count"])
 
 
 def _check_retire(retire_ms: int) -> None:

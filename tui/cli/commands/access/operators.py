@@ -276,6 +276,8 @@ def _grant_line(key: str, role: str) -> str:
             raise Fail(
                 USAGE, f"operators grant: {key}: {error.strerror}; specify a public key file"
             ) from error
+        except ValueError as error:
+            raise Fail(USAGE, f"operators grant: {key}: {error}") from error
 
     lines = [line.strip() for line in text.splitlines() if line.strip() and not line.strip().startswith("#")]
     if len(lines) != 1 or "PRIVATE KEY" in text:

@@ -18,9 +18,7 @@ from agent.core.lists.checks import CHECKS
 from agent.core.lists.list_spec import Row
 from agent.core.lists.listing import Listing, Query
 from agent.spec.selector import ALL_HOSTS
-from discovery.error_log import log_and_ignore
 from discovery.errors import Refused
-from discovery.levels import HOST_FILTERS, supports, too_old
 from discovery.wording import some_names
 from tui.cli.common import is_terminal, print_json, print_text, run_async, scoped
 from tui.cli.help_layout import QdCommand
@@ -140,7 +138,7 @@ async def _show(scope: Scope, text: str) -> int:
 async def _explained_row(scope: Scope, client: Client, text: str) -> Row:
     """Returns the alert that `text` selects, with the details that explain its history and notifications.
 
-    The details need a second request. They are missing if the agent is too old, or if the alert has since disappeared.
+    The details need a second request. They are missing if the alert has since disappeared.
     """
     listed = await all_alerts(scope, client)
     try:
@@ -150,7 +148,7 @@ async def _explained_row(scope: Scope, client: Client, text: str) -> Row:
         raise
     explained = await client.fetch(ALERTS, Query(mesh=alert.mesh, name=alert.id))
     report_missing(explained)
-    # Agents up to 0.6.0 respond with all alerts. A pending alert may have ended since the first request.
+    # A pending alert may have ended since the first request.
     rows = (*explained.rows, *listed.rows)
     return next(row for row in rows if (row["mesh"], row["id"]) == (alert.mesh, alert.id))
 
@@ -433,34 +431,13 @@ def _announce_alert_silence(alert: ListedAlert, *, ends_silence: bool) -> str:
 
 async def _review_filter(scope: Scope, client: Client, mesh: str, text: str, locator: Locator) -> None:
     """Prints what the filter of a new silence selects, because a short filter can match more than expected."""
+    from agent.views.host_terms import comma_warning
+
     if locator.view in ("fleet", "map"):
         print_notice(f"silence: selects {await _describe_selection(scope, client, mesh, text, locator)}")
-    await _check_filter_compatibility(scope, client, mesh, locator)
-
-
-async def _check_filter_compatibility(scope: Scope, client: Client, mesh: str, locator: Locator) -> None:
-    """Warns if agents of version 0.5.0 would interpret a silence's filter differently.
-
-    If the filter matches more hosts than it did in 0.5.0, asks the user to confirm them.
-    """
-    from agent.views.host_terms import comma_warning, host_filter, reinterpreted_terms
-    from agent.views.registry import VIEWS
-    from tui.cli.host_filters import confirm_added_hosts
-    from tui.client.all_nodes import list_all_nodes
-
     warning = comma_warning(locator)
     if warning:
         print_notice(f"silence: {warning}")
-    schema = VIEWS[locator.view or "fleet"].schema
-    if not reinterpreted_terms(locator, schema):
-        return
-    rows = await list_all_nodes(client, mesh)
-    confirm_added_hosts(scope, "silence", host_filter(locator, schema), [row.data for row in rows])
-    old = [row.name for row in rows if not row.away and not supports(row.data, HOST_FILTERS)]
-    if old:
-        print_notice(
-            f"silence: may mute less than intended: {too_old(*old, to='read this filter in the same way')}"
-        )
 
 
 async def _mesh_of_host(scope: Scope, client: Client, name: str) -> str | None:
@@ -498,9 +475,7 @@ async def _alert_to_silence(
     matches = _current_alerts_about(text, rows)
     if matches:
         return _find_alert(text, matches)
-    with log_and_ignore(logger, "listing the checks", Refused):  # An agent of 0.3.0 has no checks.
-        if not (await client.fetch(CHECKS, Query(mesh=scope.mesh, name=text))).rows:
-            return None
+    if (await client.fetch(CHECKS, Query(mesh=scope.mesh, name=text))).rows:
         raise Fail(
             USAGE,
             f"silence {text}: this check has no firing alert; to mute future alerts, use `checks name={text}`",
@@ -521,8 +496,7 @@ async def _describe_selection(scope: Scope, client: Client, mesh: str, text: str
             if row.mesh == mesh and row.state != "over" and words.matches(row.name, str(row.subject)):
                 labels.add(row.name if words.matches(row.name, "") else f"{row.name}: {row.subject}")
         if mesh == client.mesh:
-            with log_and_ignore(logger, "listing the alert rules", Refused):  # Old agents can't list them.
-                labels.update(rule.name for rule in await fetch_rules(client) if words.matches(rule.name, ""))
+            labels.update(rule.name for rule in await fetch_rules(client) if words.matches(rule.name, ""))
     alerts = f"the alerts {some_names(sorted(map(repr, labels)))}" if labels else ""
     return ", and ".join(filter(None, (nodes, alerts))) or "no node at the moment"
 

@@ -11,13 +11,12 @@ import msgspec
 from agent.core.lists.checks import ListedCheck
 from agent.core.lists.list_spec import Row
 from agent.core.lists.listing import Listing
-from agent.core.safe_text import clean, shorten
+from agent.core.safe_text import shorten
 from agent.views.spans import Line
-from discovery.levels import too_old
+from discovery.text import clean
 from tui.exit_codes import UNREACHABLE, USAGE, Fail
 from tui.model.alerting.uptime_report import report_lines, start_ms, uptime_report
 from tui.model.user_input.time_input import DATE_FORMS, parse_utc_date, utc_date
-from tui.ops.scope import print_notice
 
 
 class DateRange(NamedTuple):
@@ -63,9 +62,6 @@ def uptime_output(listing: Listing[ListedCheck], days: DateRange, cells: int) ->
     history = check.history
     if history is None or not history.days:
         raise Fail(UNREACHABLE, f"{check.name}: no host that stores its history responds; see `qd nodes`")
-    is_from_old_version = history.now_ms is None
-    if is_from_old_version and days.since_ms < history.days[0].at_ms:
-        print_notice(f"the responding node {too_old(to=f'report more than {len(history.days)} days')}")
     now_ms = history.now_ms or round(time.time() * 1000)
     report = uptime_report(history, days.since, days.until, now_ms)
     row = {**listing.rows[0], "uptime": report.uptime, "period": msgspec.to_builtins(report)}

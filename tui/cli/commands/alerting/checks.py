@@ -30,7 +30,7 @@ class ChecksGroup(ListGroup):
     def names_subcommand(self, ctx: click.Context, positional: Sequence[str], args: Sequence[str]) -> bool:
         """Returns True if the first positional argument of `qd checks` is a subcommand rather than a host name.
 
-        For compatibility with 0.5.0, a subcommand's name without further arguments or --help is treated as a host name.
+        A subcommand's name without further arguments or --help is treated as a host name.
         """
         wants_help = ctx.resilient_parsing or not set(ctx.help_option_names).isdisjoint(args)
         is_subcommand = bool(positional) and self.get_command(ctx, positional[0]) is not None

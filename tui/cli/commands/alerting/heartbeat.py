@@ -11,7 +11,7 @@ import click
 import msgspec
 
 from agent.process.home.heartbeat_spool import Report, last_lines
-from agent.process.host_text import host_text
+from discovery.text import os_text
 from tui.cli.commands.alerting.watched_job import WatchedJob, exit_like_job
 from tui.client.heartbeat_agents import deliver, find_agents
 from tui.client.heartbeat_marks import RunMarks
@@ -57,7 +57,7 @@ def heartbeat(name: str, job: tuple[str, ...], **agent_options: Any) -> int:
     Example:
       qd heartbeat backup -- restic backup /srv
     """
-    name = host_text(name)
+    name = os_text(name)
     now_ms = time.time_ns() // 10**6
     marks = RunMarks(name, agent_options["home"], agent_options["mesh"], agent_options["via"])
     if job:

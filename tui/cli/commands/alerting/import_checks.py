@@ -121,7 +121,7 @@ def _read_source(file: str, environment: Mapping[str, str]) -> Source:
                 raise LocalError("a database can't be read from a pipe; specify its path")
             source = read_document(decode_text(data), environment)
     except ValueError as error:
-        raise Fail(USAGE, f"{file}: {error} if it is text: {ACCEPTED_FORMATS}") from error
+        raise Fail(USAGE, f"{file}: {error}; {ACCEPTED_FORMATS}") from error
     except LocalError as error:
         raise Fail(USAGE, f"{file}: {error}") from error
     if not source.monitors:

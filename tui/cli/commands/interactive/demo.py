@@ -39,7 +39,6 @@ VERDICT_COLOURS = {"pass": "green", "fail": "red"}
 @click.option(
     "--fleet",
     "plan",
-    envvar="QD_FLEET",
     default=None,
     metavar="PLAN",
     help='Meshes and nodes to start, as MESH=KIND:COUNT. Example: "alpha=gateway:1,broker:2 beta=gateway:1".',
@@ -47,19 +46,15 @@ VERDICT_COLOURS = {"pass": "green", "fail": "red"}
 @click.option(
     "--showcase",
     is_flag=True,
-    envvar="QD_SHOWCASE",
     help="Start sample hosts with services, checks and an incident. Plain `qd demo` does this by default.",
 )
 @click.option(
     "--home",
-    envvar="QD_DEMO_HOME",
     default=None,
     metavar="DIR",
     help="Keep the demo's files in this folder. Default: a temporary one that is deleted at the end.",
 )
-@click.option(
-    "--headless", is_flag=True, envvar="QD_HEADLESS", help="Don't open the console; run until Ctrl+C."
-)
+@click.option("--headless", is_flag=True, help="Don't open the console; run until Ctrl+C.")
 @click.option(
     "--json",
     "as_json",
@@ -67,12 +62,11 @@ VERDICT_COLOURS = {"pass": "green", "fail": "red"}
     envvar="QD_JSON",
     help="With --headless: print one JSON line when the fleet is ready.",
 )
-@click.option("--check", is_flag=True, envvar="QD_CHECK", help="Test the fleet, print the results, and exit.")
+@click.option("--check", is_flag=True, help="Test the fleet, print the results, and exit.")
 @click.option(
     "--for",
     "for_s",
     type=click.FloatRange(min=0),
-    envvar="QD_FOR",
     metavar="SECONDS",
     help="Exit this many seconds after the fleet is ready.",
 )

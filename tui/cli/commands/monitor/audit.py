@@ -82,7 +82,7 @@ async def read_audit(
 ) -> tuple[list[AuditRecord], Listing]:
     """Returns (audit records with the oldest first, a listing of the nodes that didn't respond).
 
-    Without `mesh`, reads all meshes. As in 0.5.0, only the client's mesh is read if the output is for a script, or if
+    Without `mesh`, reads all meshes. Only the client's mesh is read if the output is for a script, or if
     `with_bytes` requests the signed bytes for an export.
     """
     from tui.client.mesh_requests import request_from_meshes

@@ -127,14 +127,9 @@ class IncidentCollector:
     async def _mask_stored_secrets(self) -> None:
         """Requests each mesh's agent to mask the values of `qd secrets` in its responses. Adds a warning on failure."""
         for client in self._agents.values():
-            try:
-                is_masked = not (await client.ask(MASK_SECRETS, Empty())).get("lacking")
-            except Refused as error:  # Older agents lack this method.
-                logger.debug("%s refused to mask secrets: %s", client.name, error.code)
-                is_masked = False
-            if not is_masked:
+            if (await client.ask(MASK_SECRETS, Empty())).get("lacking"):
                 warning = f"{client.name} can't mask the values of `qd secrets`, so the file may contain some"
-                self._missing[f"{warning}; save it --via an up-to-date host that has them"] = None
+                self._missing[f"{warning}; save it --via a host that has them"] = None
 
     async def _read_audit(self) -> list[AuditRecord]:
         commands: list[AuditRecord] = []
@@ -280,7 +275,7 @@ class IncidentCollector:
     async def _read_spec_secrets(self, client: Client) -> set[str]:
         """Returns the secret values in the active spec and the recent specs of the client's mesh."""
         texts: list[str] = []
-        # An older agent has only the active spec, and any agent may lack the text of an old spec.
+        # The agent may lack the text of an earlier spec.
         with log_and_ignore(logger, "reading the spec history", Refused):
             history = await read_history(client, client.mesh)
             for spec in history.specs[:SPECS_READ]:

@@ -6,9 +6,9 @@ import click
 
 from agent.core.lists.disks import DISKS, DU, ENTRIES, ENTRIES_MAX
 from agent.core.lists.listing import Listing
-from agent.process.host_text import host_text
 from discovery.errors import Refused
-from discovery.levels import too_old
+from discovery.text import os_text
+from discovery.versions import other_version
 from tui.cli.commands.monitor.simple_lists import list_command
 from tui.cli.common import run_async, scoped
 from tui.cli.help_layout import QdCommand
@@ -39,7 +39,7 @@ def du(scope: Scope, place: str) -> int:
     if not node or not colon:
         raise Fail(USAGE, f"du {place!r}: specify a node and an absolute path, such as web-1:/var")
     limit = min(ENTRIES_MAX, scope.options["limit"] or ENTRIES)
-    listing = run_async(read_list(scope, DU, [node], path=host_text(f"/{rest}"), limit=limit))
+    listing = run_async(read_list(scope, DU, [node], path=os_text(f"/{rest}"), limit=limit))
     _raise_refusal(listing)
     sort_rows(listing, lambda entry: -(entry.size_bytes or 0))
     if listing.missing.names and not listing.rows and not scope.json:
@@ -53,7 +53,7 @@ def _raise_refusal(listing: Listing) -> None:
         return
     (name,) = listing.missing.names
     if name in listing.missing.old:
-        raise Refused("old_build", too_old(name))
+        raise Refused("old_build", other_version(name))
     refusal = listing.missing.refused.get(name)
     if refusal is not None:
         raise refusal

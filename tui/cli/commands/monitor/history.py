@@ -201,8 +201,8 @@ def _with_heading(
     subject: str, replica_node: str | None, last_ms: float | None, graphs: list[Line]
 ) -> list[str]:
     from agent.core.formatting import date
-    from agent.core.safe_text import clean
     from agent.views.spans import line_text
+    from discovery.text import clean
 
     source = f"from the copy of its log on {replica_node}" if replica_node else "reported by the node"
     heading = f"{subject}, {source}"

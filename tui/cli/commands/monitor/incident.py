@@ -32,7 +32,6 @@ DEFAULT_SPAN_MS = 3_600_000
     "-o",
     "--output",
     type=click.Path(path_type=Path),
-    envvar="QD_OUTPUT",
     metavar="FILE",
     help="The file to write. Default: a name with a timestamp.",
 )

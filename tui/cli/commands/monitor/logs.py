@@ -53,7 +53,6 @@ Item = TypeVar("Item")
 @click.option(
     "--grep",
     default="",
-    envvar="QD_GREP",
     metavar="TEXT",
     help="Only lines that contain TEXT. Case-insensitive unless TEXT has capital letters.",
 )
@@ -269,8 +268,7 @@ class _ProgramLog:
             async for item in lines:
                 at_ms = item.get("at_ms")
                 line = str(item.get("line"))
-                # A node of 0.2.0 ignores the filter, so apply it here too.
-                if self._query.matches(at_ms, line) and self._printed.add(at_ms, line):
+                if self._printed.add(at_ms, line):
                     yield target, item
 
     def show(self, target: Target, item: SentLine) -> None:

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING
 import click
 
 from discovery.errors import QuarterdeckError, Refused, Unreachable
-from discovery.levels import MESH_WATCH, supports
 from tui.cli.common import print_json, print_text, run_async, scoped
 from tui.cli.list_arguments import ListGroup, list_arguments
 from tui.cli.mesh_client import known_meshes
@@ -163,11 +162,6 @@ async def _forget_in(scope: Scope, client: Client, mesh: str, name: str) -> list
         watcher = await client.in_mesh(mesh)
     except QuarterdeckError as error:
         return [_unsent_result(name, mesh, error)]
-    if not supports(watcher.hello, MESH_WATCH):
-        print_notice(
-            f"mesh {mesh}: {watcher.name} runs an older version, which drops an expired mesh after 10 minutes"
-        )
-        return []
     return await send_op(scope, FORGET, [(Target.agent(watcher, name), {"name": name})])
 
 

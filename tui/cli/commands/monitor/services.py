@@ -156,7 +156,6 @@ def _unknown_service(name: str, known_names: Iterable[str]) -> Refused:
     "--by",
     type=click.Choice(["cpu", "mem"]),
     default="cpu",
-    envvar="QD_BY",
     help="Sort by CPU or memory.",
 )
 @time_option("at", "Show the services that were busiest at TIME, even for a dead host")

@@ -205,9 +205,7 @@ async def _read_node_list(resolver: TargetResolver, spec: ListSpec, node: Listed
         target = await resolver.via_own_mesh(await resolver.resolve(node.id))
         query = Query(nodes=(target.id,), brief=spec is IMAGES)
         if spec is FAILURES:
-            history = await fetch_failure_history(target.client, query)
-            # Before 0.7.0 an agent listed the failures of all hosts.
-            return [row for row in history.rows if row.get("node_id") == target.id]
+            return (await fetch_failure_history(target.client, query)).rows
         return (await target.client.fetch(spec, query)).rows
     return []
 
@@ -409,7 +407,7 @@ async def _read_view(scope: Scope, client: Client, locator: Locator, mesh: str |
         case "events":
             return _listing_of(_of_mesh(await _read_events(scope, client), mesh))
         case "daemons":
-            # On a terminal, a filter searches all services, as in the console. Scripts keep the rows of 0.6.0.
+            # On a terminal, a filter searches all services, as in the console. In a script, it only narrows.
             is_search = bool(locator.terms or locator.sort) and not is_for_script(scope)
             listing = await fetch_daemons_and_services(
                 client, mesh, every=is_search or selects_containers(locator)

@@ -38,7 +38,7 @@ def list_command(
     command.__doc__ = f"{about or f'List {spec.about}.'}\n\n\b\nExample:\n  qd {spec.command_name}"
     decorated = scoped()(list_arguments(arguments)(command))
     if refresh:
-        decorated = click.option("--refresh", is_flag=True, envvar="QD_REFRESH", help=refresh)(decorated)
+        decorated = click.option("--refresh", is_flag=True, help=refresh)(decorated)
     return click.command(spec.command_name, cls=QdCommand)(decorated)
 
 
@@ -86,7 +86,6 @@ def daemons(scope: Scope, selection: RowSelection) -> int:
     type=click.IntRange(0, 10**6),
     default=0,
     metavar="N",
-    envvar="QD_SKIP",
     help="Skip the newest N changes of each host, to see older ones. A host lists up to 2,000 at a time.",
 )
 @scoped()

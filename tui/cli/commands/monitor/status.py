@@ -33,7 +33,6 @@ from agent.views.status import (
 )
 from agent.views.status_lines import no_host_reachable_notice
 from discovery.errors import LinkClosed, QuarterdeckError, Unreachable
-from discovery.levels import level_of
 from tui.cli.common import is_terminal, print_json, print_text, run_async, scoped
 from tui.cli.help_layout import QdCommand
 from tui.cli.lists import fetch_daemons_and_services, filter_rows
@@ -204,7 +203,6 @@ async def _read_mesh(scope: Scope, attached: Client, fleet: Fleet, mesh: str) ->
         specs = [spec for spec in specs if spec.other_meshes == "observe"]
         result.unknown.append(notice(NOTED, "", f"checks and jobs of mesh {mesh} are unknown: {error}", mesh))
     await asyncio.gather(*(read(spec, client) for spec in specs))
-    result.unknown.extend(_outdated_agent_notes(client, fleet))
     if scope.mesh is not None and ALERTS.name in result.lists:
         from agent.spec.builtin_alerts import MESH_DOWN
 
@@ -213,19 +211,6 @@ async def _read_mesh(scope: Scope, attached: Client, fleet: Fleet, mesh: str) ->
         filter_rows(alerts, lambda alert: not (alert.builtin and alert.name == MESH_DOWN.name))
         result.lists[ALERTS.name] = alerts
     return result
-
-
-def _outdated_agent_notes(client: Client, fleet: Fleet) -> list[ProblemLine]:
-    """Returns a warning that the status may be incomplete, if the connected agent is older than its peers.
-
-    The list is empty unless a running host of the agent's mesh has a newer version, which may detect more problems.
-    """
-    hosts = (row for row in fleet.rows.values() if row.is_host and row.present and row.mesh == client.mesh)
-    newer = sorted(row.name for row in hosts if level_of(row.data) > level_of(client.hello))
-    if not newer:
-        return []
-    reason = f"reported by {client.name}, which is older than {newer[0]}; use --via {newer[0]}"
-    return [ProblemLine(NOTED, "", ("newer checks",), "may be missing", reason=reason, is_blind_spot=True)]
 
 
 def problem_sentence(problem: ProblemLine) -> str:

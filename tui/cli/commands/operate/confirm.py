@@ -15,7 +15,6 @@ from agent.core.lists.unconfirmed import UNCONFIRMED, ListedUnconfirmed
 from agent.core.quantities import DEADLINE_MAX_MS, duration_ms, duration_text
 from agent.process.event_log import wall_ms
 from discovery.errors import Refused
-from discovery.levels import NEW_CONNECTIONS, UNDOING, supports, too_old
 from discovery.wording import some_names, span_text
 from tui.cli.common import must_confirm, print_json, print_text, run_async, scoped
 from tui.cli.help_layout import QdCommand
@@ -30,7 +29,6 @@ if TYPE_CHECKING:
     from agent.core.api.audit import AuditRecord
     from tui.client.client import Client
     from tui.ops.condition import Condition
-    from tui.ops.sender import Target
 
 F = TypeVar("F", bound=Callable[..., Any])
 JSON_KEYS = ("id", "op", "node", "mesh", "what", "by", "left_ms", "result", "reason", "code")
@@ -56,9 +54,7 @@ def _parse_confirm_ms(ctx: click.Context, param: click.Parameter, value: str | N
 
 def confirm_option(help_text: str) -> Callable[[F], F]:
     """Returns a decorator that adds --confirm. The option's value is in milliseconds, or None if it is omitted."""
-    return click.option(
-        "--confirm", callback=_parse_confirm_ms, envvar="QD_CONFIRM", metavar="DURATION", help=help_text
-    )
+    return click.option("--confirm", callback=_parse_confirm_ms, metavar="DURATION", help=help_text)
 
 
 def parse_command_option(ctx: click.Context, param: click.Parameter, value: str | None) -> list[str] | None:
@@ -77,18 +73,6 @@ def parse_command_option(ctx: click.Context, param: click.Parameter, value: str 
             f"--{param.name}: runs without a shell, so `{operator[0]}` is only an argument; write \"sh -c '…'\" for that"
         )
     return argv
-
-
-def warn_of_old_hosts(condition: Condition | None, targets: Sequence[Target]) -> None:
-    """Warns of hosts that are too old for `qd confirm` to test that they still accept new connections."""
-    if condition is None:
-        return
-    rows = [target.row for target in targets if target.row is not None]
-    old = [
-        row.name for row in rows if supports(row.data, UNDOING) and not supports(row.data, NEW_CONNECTIONS)
-    ]
-    if old:
-        print_notice(f"{some_names(old)}: older version, so test a new login manually before you confirm")
 
 
 def remind_to_confirm(condition: Condition | None, is_pending: bool) -> None:
@@ -136,7 +120,7 @@ async def _confirm(scope: Scope, ids: Sequence[str], force: bool) -> int:
             return _print_pending(scope, pending)
 
         signer = await scope.signer()
-        unreachable = listing.missing.without(listing.missing.old).names
+        unreachable = listing.missing.names
         selected = _select_changes(pending, ids, signed_by(pending, signer))
         if not selected:
             for line in _recent_rollback_lines((await client.audit())["rows"], wall_ms()):
@@ -187,13 +171,11 @@ async def _recently_offline_hosts(client: Client, meshes: Container[str | None],
 def _print_gaps(listing: Listing[ListedUnconfirmed]) -> None:
     """Warns of the hosts whose pending changes couldn't be listed."""
     missing = listing.missing
-    for line in missing.without(missing.old).lines():
+    for line in missing.lines():
         print_notice(f"{line}; pending changes there will be rolled back")
     for note in listing.notes:
         if note.node not in missing.silent:
             print_notice(f"{note.node}: {note.text}")
-    if missing.old:
-        print_notice(too_old(*missing.old, to="roll back a change automatically"))
 
 
 def _ask_to_keep(changes: Sequence[Row]) -> None:

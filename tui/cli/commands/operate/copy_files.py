@@ -14,30 +14,25 @@ from typing import TYPE_CHECKING
 
 import click
 
-from agent.core.ops.exec_args import NEW_FILE_MODE
 from agent.core.restrictions import Effect
-from agent.process.host_text import host_text, is_text
-from discovery.errors import Refused
 from discovery.identity import NODE_NAME
-from discovery.levels import COPY_THEN, KEEPING_COPIES, supports, too_old
+from discovery.text import os_text
 from tui.cli.commands.operate.confirm import (
     confirm_option,
     parse_command_option,
     remind_to_confirm,
-    warn_of_old_hosts,
 )
 from tui.cli.common import print_json, print_text, run_async, scoped
 from tui.cli.help_layout import QdCommand
 from tui.cli.preview import confirm_command
 from tui.cli.targets import select_targets, targets_via_own_mesh
-from tui.cli.text_arguments import NOT_TEXT, require_text
+from tui.cli.text_arguments import NOT_TEXT, is_text, require_text
 from tui.exit_codes import FAILED, OK, USAGE, Fail, error_line
 from tui.ops.op_result import exit_status
 from tui.ops.scope import Scope, print_notice
 
 if TYPE_CHECKING:
     from agent.core.api.commands import ExecItem
-    from agent.core.api.operations import Challenge
     from agent.programs.copies.upload import UploadSource
     from tui.keys.signers import Fields, Signer
     from tui.ops.condition import Condition
@@ -53,6 +48,8 @@ if TYPE_CHECKING:
         mesh: str
         hash: str
         size: int
+        old_build: bool
+        """Always False. Scripts may read this key of `--json`."""
         output: str | None
         """The end of the output of `--then`; None if that command didn't run."""
 
@@ -97,14 +94,9 @@ class Destination:
     def path_in(self, name: str) -> str:
         return f"{self.path.rstrip('/')}/{name}"
 
-    def fields(self, name: str, challenge: Challenge) -> Fields:
-        """Returns the `copy` op's arguments for the file `name`, in the form that the target's version supports."""
-        if self.then and not supports(challenge, COPY_THEN):
-            raise Refused("old_build", too_old("it", to="take --then"))
+    def fields(self, name: str) -> Fields:
+        """Returns the `copy` op's arguments for the file `name`."""
         owner = {} if self.owner is None else {"owner": self.owner}
-        if not supports(challenge, KEEPING_COPIES):
-            mode = NEW_FILE_MODE if self.mode is None else self.mode
-            return {"path": self.path_in(name) if is_text(name) else self.path, "mode": mode, **owner}
         attributes = owner if self.mode is None else {**owner, "mode": self.mode}
         if not is_text(name):  # An op can't carry a name that isn't UTF-8, so `path` must be the new name.
             return {"path": self.path, **attributes, "keep": True}
@@ -132,7 +124,6 @@ def _parse_owner(ctx: click.Context, param: click.Parameter, value: str | None) 
     "--mode",
     default=None,
     callback=_parse_mode,
-    envvar="QD_MODE",
     metavar="MODE",
     help="Mode of the copied files, in octal. Default: the mode of the replaced file, or 644 for a new file.",
 )
@@ -140,7 +131,6 @@ def _parse_owner(ctx: click.Context, param: click.Parameter, value: str | None) 
     "--owner",
     default=None,
     callback=_parse_owner,
-    envvar="QD_OWNER",
     metavar="USER",
     help="Owner of the copied files. Default: the owner of the replaced file, or the agent's user for a new file.",
 )
@@ -219,7 +209,7 @@ async def _copy(
     try:
         async with scope.resolver() as resolver:
             selection = await select_targets(
-                resolver, "copy", selectors, scope.mesh, confirm_with=scope, effect=Effect.WRITE_FILES
+                resolver, "copy", selectors, scope.mesh, effect=Effect.WRITE_FILES
             )
             targets = await targets_via_own_mesh(resolver, selection)
             signer = await scope.signer()
@@ -227,7 +217,6 @@ async def _copy(
             if destination.then:
                 summary += f", then {shlex.join(destination.then)}"
             await confirm_command(scope, resolver, "copy", summary, selection)
-            warn_of_old_hosts(condition, targets)
             # Print the reminder in advance if there is a --then command, which may be slow or cut the connection.
             remind_to_confirm(condition, bool(destination.then))
             results = await _copy_files(scope, uploads, destination, targets, signer, condition)
@@ -244,7 +233,8 @@ async def _copy(
     else:
         _print_results(results)
         _print_then_results(results, destination.then)
-    warn_of_permissions(results, destination)
+    if destination.mode is None:
+        warn_of_world_readable(results)
     remind_to_confirm(condition, not destination.then and any(row["confirm_id"] for row in results))
     statuses = [FAILED if row["status"] else exit_status(row) for row in results]
     statuses += [status for _, status, _ in missed]
@@ -325,9 +315,8 @@ class _FileCopy:
     async def _copy_to(self, index: int) -> ExecResult:
         """Copies the file to the target at `index`, and returns the outcome with the remote path.
 
-        The request's arguments depend on the target's version, which is only known from its `Challenge`, so a callback
-        builds them and saves them in `sent_fields`. The target streams back its progress and, with --then, the details
-        of the written file and the output of the --then command.
+        The target streams back its progress and, with --then, the details of the written file and the output of the
+        --then command.
         """
         from tui.ops.condition import with_condition
         from tui.ops.exec_many import exec_on
@@ -337,16 +326,9 @@ class _FileCopy:
         upload = self._upload
         name = upload.path.name
         content_fields = {"hash": upload.hash, "list": upload.list_digest, "size": upload.size}
-        sent_fields: dict[str, object] = {}
+        file_fields = destination.fields(name)
         written_file: ExecItem = {}
         output = bytearray()
-
-        def build_fields(challenge: Challenge) -> Fields:
-            sent_fields.update(destination.fields(name, challenge))
-            return {**sent_fields, **content_fields, **self._extra_fields[index]}
-
-        def retry_fields(challenge: Challenge) -> Fields:
-            return sent_fields | content_fields
 
         async def on_item(item: ExecItem) -> None:
             if isinstance(item.get("done"), int):
@@ -357,27 +339,18 @@ class _FileCopy:
             output.extend(item.get("out") or item.get("err") or b"")
             del output[:-OUTPUT_BYTES]
 
-        fields = with_condition(build_fields, self._condition)
+        fields = with_condition(
+            {**file_fields, **content_fields, **self._extra_fields[index]}, self._condition
+        )
         outcome = await exec_on("copy", target, self._signer, fields, on_item, self._start_slots)
         if outcome["code"] == "is_directory" and not is_text(name):
-            outcome["reason"] = f"{host_text(name)}: {NOT_TEXT}; give it another name in {destination.path}"
-
-        # An old agent needs the file's full path, so the first attempt assumed that the destination is a directory.
-        is_old_agent = "keep" not in sent_fields  # Only newer agents are sent the argument `keep`.
-        if is_old_agent and outcome["code"] == "no_directory" and not destination.is_folder:
-            logger.debug(
-                "%s: the destination is not a directory; retrying with it as the file name", target.name
-            )
-            sent_fields["path"] = destination.path
-            outcome = await exec_on("copy", target, self._signer, retry_fields, on_item, self._start_slots)
+            outcome["reason"] = f"{os_text(name)}: {NOT_TEXT}; give it another name in {destination.path}"
 
         if written_file:
-            self._then_runs[index] = (written_file, host_text(bytes(output)))
+            self._then_runs[index] = (written_file, output.decode(errors="backslashreplace"))
             if outcome["result"] != "done":
                 outcome["reason"] = f"the file is in place; --then: {outcome['reason']}"
-        path = str(sent_fields.get("path", destination.path))
-        is_version_known = bool(sent_fields)  # False if the attempt failed before the request was built.
-        return {"path": path, "old_build": is_old_agent and is_version_known, **outcome}
+        return {"path": str(file_fields["path"]), **outcome}
 
     def _result(self, index: int, outcome: ExecResult) -> CopyResult:
         target = self._targets[index]
@@ -396,6 +369,7 @@ class _FileCopy:
             "mesh": target.mesh,
             "hash": self._upload.hash,
             "size": self._upload.size,
+            "old_build": False,
             **outcome,
         }
         if index in self._then_runs:
@@ -454,28 +428,13 @@ def _incomplete_hosts(rows: Sequence[CopyResult]) -> list[str]:
     return sorted(failed & succeeded)
 
 
-def warn_of_permissions(rows: Sequence[CopyResult], destination: Destination) -> None:
-    """Warns if a copied file may have wider permissions than the operator expects."""
-    done = [row for row in rows if row["result"] == "done"]
-    old = sorted({row["node"] for row in done if row["old_build"]})
-    if old:
-        mode = NEW_FILE_MODE if destination.mode is None else destination.mode
-        owner = destination.owner or "the user that the agent runs as"
-        print_notice(too_old(*old, to=f"keep mode and owner (now {mode:o}, {owner})"))
-    if destination.mode is None:
-        _warn_of_world_readable(done)
-
-
-def _warn_of_world_readable(done: Sequence[CopyResult]) -> None:
-    """Warns of each file that isn't world-readable locally, but whose new copy on a host is.
-
-    If a host doesn't report the permissions of the copy, the copy is assumed to be world-readable.
-    """
-    for file in dict.fromkeys(row["file"] for row in done):
-        new = [row for row in done if row["file"] == file and row["created"] is not False]
-        names = [row["node"] for row in new if row["open_to_all"] is not False]
-        if names and not Path(file).stat().st_mode & READABLE_BY_OTHERS:
+def warn_of_world_readable(rows: Sequence[CopyResult]) -> None:
+    """Warns of each file that isn't world-readable locally, but whose new copy on a host is."""
+    exposed = [row for row in rows if row["result"] == "done" and row["created"] and row["open_to_all"]]
+    for file in dict.fromkeys(row["file"] for row in exposed):
+        if not Path(file).stat().st_mode & READABLE_BY_OTHERS:
+            names = ", ".join(row["node"] for row in exposed if row["file"] == file)
             print_notice(
-                f"{file}: not world-readable here, but all users can read the new file on {', '.join(names)}; "
+                f"{file}: not world-readable here, but all users can read the new file on {names}; "
                 "copy it again with --mode 600"
             )

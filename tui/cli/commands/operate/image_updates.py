@@ -82,9 +82,7 @@ async def _change_images(
     patterns: dict[str, list[str]] = {}
     async with scope.resolver() as resolver:
         for pattern, words in selectors.items():
-            found = await select_targets(
-                resolver, verb, words, scope.mesh, confirm_with=scope, effect=Effect.RUN_PROGRAMS
-            )
+            found = await select_targets(resolver, verb, words, scope.mesh, effect=Effect.RUN_PROGRAMS)
             added = [target for target in found.targets if target.id not in patterns]
             selection = Selection(
                 [*selection.targets, *added],

@@ -17,7 +17,6 @@ from tui.ops.scope import Scope
 @click.option(
     "--refresh",
     is_flag=True,
-    envvar="QD_REFRESH",
     help="Query the registries now, even on hosts without `check_images`. Requires the operate role.",
 )
 @scoped()

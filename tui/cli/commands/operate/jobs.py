@@ -9,8 +9,6 @@ import click
 
 from agent.core.lists.decode_row import decode_row
 from agent.core.lists.jobs import JOBS, ListedJob, output_lines
-from discovery.errors import Refused
-from discovery.levels import SETTLING, supports, too_old
 from discovery.wording import some_names
 from tui.cli.common import print_json, print_text, run_async, scoped
 from tui.cli.list_arguments import ListGroup, list_arguments
@@ -21,6 +19,7 @@ from tui.cli.row_selection import ListArguments, RowSelection
 from tui.cli.send_op import print_failure, send_op
 from tui.client.reconnect import retry_on_lost_link
 from tui.exit_codes import OK
+from tui.ops.one_version import require_upgraded
 from tui.ops.scope import Scope, print_notice
 
 job_argument = click.argument("job", metavar="ID")
@@ -64,8 +63,8 @@ def show(scope: Scope, job: str) -> None:
 
 @retry_on_lost_link
 async def _show(scope: Scope, text: str) -> None:
-    from agent.core.safe_text import clean
     from agent.views.jobs import hosts_lines
+    from discovery.text import clean
     from tui.cli.text_table import table
     from tui.model.ops.job_plan import summary
     from tui.ops.job_client import find_job, list_jobs
@@ -152,9 +151,8 @@ async def _control_job(scope: Scope, verb: str, text: str, retry: bool = False) 
         action = verb.removeprefix("job_")
         description = f"job {job.id}, {job.done} of {job.total} hosts done"
         fields = change_fields(verb, row, retry=retry)
-        if "retry" in fields and not supports(client.hello, SETTLING):
-            raise Refused("old_build", too_old(client.name, to="take --retry"))
         if verb == "job_resume":
+            require_upgraded(await client.nodes(client.mesh), client.mesh)
             failed = [host["node"] for host in job.hosts if host["failed"]]
             if failed:
                 description += f", {'starting with' if retry else 'without'} {some_names(failed)}"

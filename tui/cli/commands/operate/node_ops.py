@@ -381,7 +381,7 @@ async def _select_nodes(
 
     command = verb.replace("_", " ")
     selection = await select_targets(
-        resolver, command, nodes, scope.mesh, away_hint=hint, confirm_with=scope, can_queue=can_queue
+        resolver, command, nodes, scope.mesh, away_hint=hint, can_queue=can_queue
     )
     if not can_queue:
         return selection, offline

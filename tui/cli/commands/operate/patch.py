@@ -14,8 +14,8 @@ import msgspec
 from agent.core.lists.list_spec import Row
 from agent.core.lists.listing import Listing
 from agent.core.lists.patches import PATCHES, ListedPatches
-from agent.core.safe_text import clean
 from agent.patches.kernels import is_kernel
+from discovery.text import clean
 from tui.cli.commands.operate.rolling_run import batch_options, run_rolling, settle_option
 from tui.cli.common import complete_node_names, print_json, print_text, run_async, scoped
 from tui.cli.help_layout import QdCommand
@@ -38,7 +38,6 @@ POLL_INTERVAL_S = 0.5
 @click.option(
     "--refresh",
     is_flag=True,
-    envvar="QD_REFRESH",
     help="Refresh the package lists first. Requires the operate role.",
 )
 @scoped()
@@ -197,7 +196,7 @@ def _effects(host: ListedPatches) -> Iterator[str]:
 
 def _restarts(host: ListedPatches) -> Iterator[str]:
     """Yields a line with the units that a host would restart, and a line for each reason not to restart others."""
-    if host.restart_forecast is None:  # The agent is older than 0.6.0, or its scan failed.
+    if host.restart_forecast is None:  # The host's scan failed.
         if host.would_restart:
             yield f"would restart {', '.join(host.would_restart)}"
         if host.pending != 0:

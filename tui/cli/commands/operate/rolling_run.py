@@ -11,13 +11,10 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from agent.core.lists.nodes import decode_node
 from agent.core.ops.job_args import SETTLE_MAX_MS
 from agent.core.quantities import duration_ms
 from agent.core.restrictions import Effect
-from agent.core.rights import ADMIN
 from discovery.wording import counted
-from tui.cli.commands.operate.when_back import GONE_STATES
 from tui.cli.common import (
     cancel_tasks,
     complete_node_names,
@@ -147,7 +144,7 @@ async def run_rolling(
     operation = JobOperation(fields, options, ())
     async with scope.resolver() as resolver:
         selection = await select_targets(
-            resolver, operation.verb, selectors, scope.mesh, confirm_with=scope, effect=Effect.RUN_PROGRAMS
+            resolver, operation.verb, selectors, scope.mesh, effect=Effect.RUN_PROGRAMS
         )
         return await run_job(scope, resolver, operation, selection, preview)
 
@@ -206,7 +203,7 @@ async def _job_targets(resolver: TargetResolver, verb: str, selection: Selection
     mesh = targets[0].client.mesh
     if any(target.mesh != mesh for target in targets):
         raise Fail(USAGE, f"{verb}: {ONE_MESH}")
-    return await asyncio.gather(*map(_with_max_role, targets))
+    return targets
 
 
 async def _start_job(scope: Scope, verb: str, client: Client, job: Fields, host_count: int) -> str:
@@ -237,18 +234,6 @@ async def _print_plan(scope: Scope, prepared: Prepared, batches: list[list[Targe
             )
     print_json(rows)
     return OK
-
-
-async def _with_max_role(target: Target) -> Target:
-    """Returns the target with `max_role` in its row, requesting the value from the host if necessary.
-
-    Version 0.3.0 omits `max_role` from the row, and reports a host with a restricted role only as cordoned.
-    """
-    row = target.row
-    if row is None or row.max_role is not None or not row.cordoned or target.state in GONE_STATES:
-        return target
-    challenge = await target.client.challenge(target.id)
-    return replace(target, row=decode_node({**row.data, "max_role": challenge.get("max_role", ADMIN)}))
 
 
 async def _follow_job(

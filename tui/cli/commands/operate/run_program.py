@@ -16,7 +16,6 @@ from tui.cli.commands.operate.confirm import (
     confirm_option,
     parse_command_option,
     remind_to_confirm,
-    warn_of_old_hosts,
 )
 from tui.cli.commands.operate.rolling_run import batch_options, run_rolling, settle_option
 from tui.cli.common import cancel_tasks, complete_node_names, json_out, run_async, scoped, use_colours
@@ -88,14 +87,12 @@ def _rollback_condition(confirm: int | None, undo: list[str] | None) -> Conditio
     type=click.IntRange(1, 256),
     default=DEFAULT_PARALLEL,
     show_default=True,
-    envvar="QD_PARALLEL",
     metavar="N",
     help="Number of hosts that run CMD at the same time.",
 )
 @click.option(
     "--timeout",
     callback=_parse_timeout_ms,
-    envvar="QD_TIMEOUT",
     metavar="DURATION",
     help="Stop CMD on hosts where it takes longer. Default: no limit.",
 )
@@ -202,15 +199,12 @@ async def _run(
     from tui.ops.exec_many import exec_on
 
     async with scope.resolver() as resolver:
-        selection = await select_targets(
-            resolver, "run", selectors, scope.mesh, confirm_with=scope, effect=Effect.RUN_PROGRAMS
-        )
+        selection = await select_targets(resolver, "run", selectors, scope.mesh, effect=Effect.RUN_PROGRAMS)
         targets = await targets_via_own_mesh(resolver, selection)
         missed = selection.missed
         signer = await scope.signer()
         await confirm_command(scope, resolver, "run", shlex.join(argv), selection)
         running: set[str] = set()
-        warn_of_old_hosts(condition, targets)
         remind_to_confirm(condition, True)
 
         async def run_one(target: Target, on_item: OnItem, start_slots: asyncio.Semaphore) -> ExecResult:

@@ -10,7 +10,6 @@ import click
 
 from agent.core.quantities import duration_ms
 from discovery.errors import Refused
-from discovery.levels import too_old
 from tui.cli.send_op import send_op
 from tui.cli.targets import selects_group
 from tui.exit_codes import USAGE, Fail
@@ -44,14 +43,12 @@ def when_back_options(command: Callable[..., Any]) -> Any:
     until_option = click.option(
         "--until",
         callback=_parse_until_ms,
-        envvar="QD_UNTIL",
         metavar="DURATION",
         help=f"With --when-back: how long the command waits for a node. Default: {DEFAULT_UNTIL}.",
     )
     when_back_option = click.option(
         "--when-back",
         is_flag=True,
-        envvar="QD_WHEN_BACK",
         help="Queue the command for offline nodes. A returning node runs the command before starting daemons. `qd orders` "
         "lists queued commands.",
     )
@@ -93,9 +90,6 @@ async def queue_orders(
     results = await send_op(scope, "order", ops)
     for node, result in zip(away, results, strict=True):
         result |= {**node.named_in(result), "op": verb}
-        if result["code"] == "unknown_op":
-            reason = too_old(node.client.name, to="queue commands for hosts that are away")
-            result |= {"code": "old_build", "reason": reason}
         if result["result"] in SUCCESS_RESULTS:
             result |= {"result": "accepted", "state": "waiting"}
     return results

@@ -73,7 +73,6 @@ if TYPE_CHECKING:
 )
 @click.option(
     "--python",
-    envvar="QD_DEPLOY_PYTHON",
     metavar="bundled|system|PATH",
     help="The agents' Python. `bundled` is a private copy that host upgrades don't affect. `system` is the host's"
     " Python. PATH is a folder or .tar.gz with python/bin/python3. Default: bundled for new hosts, and for hosts "
@@ -209,7 +208,7 @@ async def _deploy(scope: Scope, hosts: Sequence[str], settings: dict[str, Any], 
             print_notice(f"behind NAT, and reached through the other hosts: {some_names(behind_nat)}")
         status = print_results(scope, tasks)
         if running:
-            await _finish_setup(scope, membership, console_keys, running, is_interactive=is_interactive)
+            await _finish_setup(scope, membership, console_keys, running)
     return status
 
 
@@ -232,12 +231,7 @@ def _is_unusual_install(plan: PlannedHost) -> bool:
 
 
 async def _finish_setup(
-    scope: Scope,
-    membership: MeshMembership,
-    console_keys: ConsoleKeys,
-    running: Sequence[RunningHost],
-    *,
-    is_interactive: bool,
+    scope: Scope, membership: MeshMembership, console_keys: ConsoleKeys, running: Sequence[RunningHost]
 ) -> None:
     """Runs the last steps of `qd deploy`, once the agents are running.
 
@@ -245,13 +239,11 @@ async def _finish_setup(
     addresses, and suggests remaining setup, such as adding a contact for alerts.
     """
     from tui.cli.commands.alerting.contacts import warn_of_alert_gap
-    from tui.cli.commands.setup.workstation_offer import offer_to_stop
 
     ssh_args = f"-p {running[0].port} operator@{running[0].plan.host.name}"
     await console_keys.grant(ssh_args, new_hosts=any(each.plan.host.is_new for each in running))
     await membership.introduce_meshes()
     if len(scope.home.meshes()) > 1:
         suggest_mesh(membership.mesh)
-    await offer_to_stop(scope, membership.mesh, is_interactive)
     if not membership.is_apart:
         await warn_of_alert_gap(membership.client)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os
 import shlex
 import socket
 import stat
@@ -58,13 +57,8 @@ MDNS_GROUP_IPV6 = "ff02::fb"
 CLOCK_LIMIT_MS = 30_000
 SELF_TEST = "self-test"
 MARKS = {True: ("ok", "green"), None: ("warn", "yellow"), False: ("WRONG", "red")}
-OTHER_VARIABLES = frozenset(
-    {
-        *("QD_FLEET", "QD_SHOWCASE", "QD_DEMO_HOME", "QD_HEADLESS", "QD_CHECK", "QD_FOR", "QD_DEBUG"),
-        *("QD_PARALLEL", "QD_MODE", "QD_OWNER", "QD_REPLICAS", "QD_BY", "QD_DEPLOY_PYTHON", "QD_CONTAINER"),
-    }
-)
-"""Variables that only the demo, the container image or a single command reads."""
+OTHER_VARIABLES = frozenset({"QD_CONTAINER", "QD_DEBUG"})
+"""Variables that aren't settings: the mark of the container image, and a switch for developers."""
 RUN_VARIABLES = frozenset({"QD_NODE", "QD_NODE_ID", "QD_NODE_NAME"})
 """Variables that `qd run` sets for the programs that it starts, which can include `qd doctor`."""
 
@@ -138,16 +132,14 @@ async def _run_self_tests(scope: Scope) -> list[Check]:
 
 
 async def _run_self_test(client: Client) -> Check:
-    from tui.deploy.self_test_check import OLDER, self_test_verdict
+    from tui.deploy.self_test_check import self_test_verdict
 
     try:
         result = await client.self_test()
     except Refused as error:
         if error.code == "login":
             raise Fail(USAGE, f"{client.name}: not a node of this machine; run this on its host") from error
-        if error.code != "unknown_method":
-            raise
-        return _result(SELF_TEST, *OLDER, client.name)
+        raise
     return {
         **_result(SELF_TEST, *self_test_verdict(result, None), client.name),
         "reason": result.reason,
@@ -156,7 +148,6 @@ async def _run_self_test(client: Client) -> Check:
 
 async def _check_home(scope: Scope) -> list[Check]:
     """Checks the local setup, each local agent, and one remote agent of each mesh that has no local agent."""
-    from tui.cli.commands.setup.workstation_offer import needless_nodes
     from tui.client.mesh_config import local_agents
 
     home = scope.home
@@ -167,21 +158,18 @@ async def _check_home(scope: Scope) -> list[Check]:
         *(_check_remote_agent(scope, mesh) for mesh in meshes),
     )
     agent_checks = [check for result in results for check in result]
-    workstations = await needless_nodes(home, scope.mesh)
 
     checks = [*local_checks(home, entries, has_agent=bool(agent_checks)), *agent_checks]
-    checks += [_result("workstation", None, node.advice, node.entry.name) for node in workstations]
     # Agents of the same mesh report some identical checks.
     return [check for index, check in enumerate(checks) if check not in checks[:index]]
 
 
 def _meshes_to_check(scope: Scope) -> list[str]:
     """Returns the selected meshes that have known hosts. A forgotten mesh is included only if --mesh names it."""
-    from tui.client.mesh_config import meshes_with_hosts
     from tui.keys.known_hosts import KnownHosts
 
     home = scope.home
-    meshes = [mesh for mesh in meshes_with_hosts(home) if scope.mesh in (None, mesh)]
+    meshes = [mesh for mesh in KnownHosts(home).meshes() if scope.mesh in (None, mesh)]
     if scope.mesh is None:
         forgotten = KnownHosts(home).forgotten_meshes()
         return [mesh for mesh in meshes if mesh not in forgotten]
@@ -407,6 +395,8 @@ async def _check_local_agent(home: Home, entry: RunEntry) -> list[Check]:
     try:
         client = await attach_entry(home, entry, timeout_s=None if hanging else BUSY_TIMEOUT_S)
     except QuarterdeckError as error:
+        if isinstance(error, Refused) and error.code == "old_build":
+            return [_result("version", False, error.sentence.removeprefix(f"{entry.name}: "), entry.name)]
         text = f"process {entry.pid} is running but doesn't respond: {error}; see its log, or stop it"
         if hanging:
             text = hanging_text(entry).removeprefix(f"{entry.name}: ")
@@ -457,11 +447,9 @@ async def _check_agent(home: Home, client: Client, requested_at_s: float) -> lis
             node = None if reported.get("of_mesh") else name
             text = str(reported.get("text") or "no details")
             checks.append(_result(str(reported.get("what")), reported.get("ok"), text, node))
-        # Report the hosts that couldn't be checked. An agent that omits `hosts` is too old to query them.
-        missing = Unanswered.read(response) if "hosts" in response else Unanswered(old={name})
-        checks += [_result("not checked", None, line, name) for line in missing.lines()]
+        checks += [_result("not checked", None, line, name) for line in Unanswered.read(response).lines()]
         rows = await list_all_nodes(client, client.mesh)
-        checks += await _check_hosts(rows, response.get("hosts") or {}, missing.old)
+        checks += await _check_hosts(rows, response.get("hosts") or {})
     except QuarterdeckError as error:
         checks.append(_result("its own checks", None, f"not available: {error}", name))
     if len(home.meshes()) > 1:
@@ -475,14 +463,11 @@ def _add_mesh_option(checks: list[Check], mesh: str) -> None:
         check["text"] = with_mesh_option(check["text"], mesh)
 
 
-async def _check_hosts(
-    rows: list[ListedNode], hosts: Mapping[str, HostRuntime], old: set[str]
-) -> list[Check]:
-    """Checks the state, version, last self-test and Python of each host. Hosts in `old` don't support self-tests."""
+async def _check_hosts(rows: list[ListedNode], hosts: Mapping[str, HostRuntime]) -> list[Check]:
+    """Checks the state, version, last self-test and Python of each host."""
     from agent.process.system.interpreter import AgentPython
     from tui.deploy.python_builds import list_builds
     from tui.deploy.python_check import is_deploy_target, python_problems
-    from tui.deploy.python_choice import BUNDLED
     from tui.deploy.self_test_check import self_test_verdict
 
     checks = []
@@ -500,20 +485,18 @@ async def _check_hosts(
             with log_and_ignore(logger, "decoding a host's Python details", msgspec.ValidationError):
                 pythons[str(row.host)] = msgspec.convert(host.get("python"), AgentPython)
         needs_self_test = is_target and not row.read_only  # the test shows that `qd run` works
-        if name not in old and (needs_self_test or host.get("self_test")):
+        if needs_self_test or host.get("self_test"):
             checks.append(_result(SELF_TEST, *self_test_verdict(host.get("self_test"), row.build), name))
 
-    # The bundled builds matter only if `qd deploy` would install them. That command also reports an unreadable list.
-    if (os.environ.get("QD_DEPLOY_PYTHON") or BUNDLED) == BUNDLED:
-        with log_and_ignore(logger, "listing the bundled Python builds", LocalError):
-            builds = await asyncio.to_thread(list_builds)
+    with log_and_ignore(logger, "listing the bundled Python builds", LocalError):  # `qd deploy` reports it
+        builds = await asyncio.to_thread(list_builds)
     return [*checks, *(_result("Python", None, text) for text in python_problems(pythons, builds))]
 
 
 def _check_state_and_version(row: ListedNode) -> list[Check]:
-    """Returns a `qd doctor` finding if the node is dead or degraded, and another if its version is outdated."""
+    """Returns a `qd doctor` finding if the node is dead or degraded, and another if it runs another version."""
     from discovery.lifecycle import CauseCode
-    from tui.model.agent_version import older_version
+    from tui.model.agent_version import runs_other_version
 
     name = row.name
     checks = []
@@ -526,11 +509,9 @@ def _check_state_and_version(row: ListedNode) -> list[Check]:
         is_broken = any(cause.code == CauseCode.OTHER for cause in row.causes or ())
         text = f"degraded: {row.reason}; `qd node {name}` shows more"
         checks.append(_result("state", False if is_broken else None, text, name))
-    version = older_version(row.level)
-    if version and row.is_host:
-        checks.append(
-            _result("version", None, f"{version}, older than this qd; `qd deploy` upgrades it", name)
-        )
+    if row.is_host and runs_other_version(row):
+        text = "runs another version than this qd, which blocks `qd apply` and jobs; finish the upgrade with `qd deploy`"
+        checks.append(_result("version", None, text, name))
     return checks
 
 
@@ -552,7 +533,8 @@ def _result(subject: str, ok: bool | None, text: str, node: str | None = None) -
 
 
 def _format_check(check: Check) -> str:
-    from agent.core.safe_text import clean, pad
+    from agent.core.safe_text import pad
+    from discovery.text import clean
 
     label, colour = MARKS[check["ok"]]
     mark = pad(label, 5)

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING
 
 import click
 
-from agent.core.safe_text import clean
 from agent.process.system.textfiles import decode_text
+from discovery.text import clean
 from discovery.wording import some_names
 from tui.cli.common import STDIN, is_terminal, read_input
 from tui.exit_codes import NOT_AUTHORISED, USAGE, Fail
@@ -89,7 +89,10 @@ def read_password(file: str) -> bytes:
     data = read_input(
         file, FILE_MAX_BYTES, "sudo password file", "; specify a file that contains only the password"
     )
-    line = decode_text(data, "surrogateescape").partition("\n")[0]
+    try:
+        line = decode_text(data, "surrogateescape").partition("\n")[0]
+    except ValueError as error:
+        raise Fail(USAGE, f"{file}: {error}") from error
     if not line:
         raise Fail(USAGE, f"--sudo-password-file {file}: the first line is empty; write the password there")
     return line.encode("utf-8", "surrogateescape")

@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING
 
 import click
 
-from discovery.errors import LocalError
+from discovery.errors import LocalError, Refused
+from discovery.text import clean
 from discovery.wording import counted
 from tui.cli.commands.operate.confirm import confirm_option, remind_to_confirm
 from tui.cli.commands.spec.specs import print_spec
@@ -35,6 +36,7 @@ from tui.ops.apply_spec import (
     spec_warnings,
 )
 from tui.ops.condition import Condition, new_condition
+from tui.ops.one_version import require_upgraded
 from tui.ops.op_result import SUCCESS_RESULTS
 from tui.ops.scope import Scope, print_notice
 
@@ -189,7 +191,7 @@ async def review_and_send(
     """Shows what a proposed spec changes, asks for confirmation, and sends the spec to the mesh.
 
     Returns the result, or None after a dry run. Refuses without sending if the proposal is based on a spec that is no
-    longer active, or if an earlier change still awaits `qd confirm`.
+    longer active, if an earlier change still awaits `qd confirm`, or if an upgrade is unfinished.
     """
     from tui.keys.signers import choose_signer
     from tui.ops.spec_coordinator import send_in_order
@@ -200,6 +202,10 @@ async def review_and_send(
     if current.unconfirmed is not None and not scope.options["dry_run"]:
         return _refusal_result(target, current, "unconfirmed", _unconfirmed_reason(current.unconfirmed))
     await _require_acceptable(target, current, proposal)
+    try:
+        require_upgraded(target.rows, target.mesh)
+    except Refused as error:
+        return _refusal_result(target, current, error.code, error.sentence)
 
     diff = diff_with_current(current, proposal.spec, target.rows)
     warnings = await spec_warnings(target, current, proposal.spec, proposal.text, is_edit=proposal.is_edit)
@@ -362,7 +368,12 @@ def _print_dry_run(
         print_json([{**row, "dry_run": True, "diff": None if diff is None else diff.document()}])
     else:
         print_text(
-            "\n".join([*map(_printable, preview_lines(target, current, diff, warnings)), "nothing was sent"])
+            "\n".join(
+                [
+                    *(clean(line, escape=True) for line in preview_lines(target, current, diff, warnings)),
+                    "nothing was sent",
+                ]
+            )
         )
 
 
@@ -384,9 +395,3 @@ def print_result(scope: Scope, command: str, result: ApplyResult) -> int:
         nodes = counted(len(result["nodes"]["reached"]), "node")
         print_text(f"{command} {result['mesh']}: {result['result']}, {nodes}, {elapsed(result['took_ms'])}")
     return OK
-
-
-def _printable(line: str) -> str:
-    from agent.core.safe_text import clean
-
-    return clean(line.replace("\t", "    "))

@@ -116,7 +116,7 @@ def diff(scope: Scope, spec: str, other: str | None) -> None:
 async def _diff(scope: Scope, name: str, other: str | None) -> None:
     from difflib import unified_diff
 
-    from agent.core.safe_text import clean
+    from discovery.text import clean
 
     async with await scope.attach_across() as client:
         history = await _history_with(scope, client, name)

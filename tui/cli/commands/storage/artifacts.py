@@ -58,7 +58,6 @@ class Download(TypedDict):
     type=click.IntRange(0, REPLICAS_MAX),
     default=DEFAULT_REPLICAS,
     show_default=True,
-    envvar="QD_REPLICAS",
     metavar="N",
     help="Number of copies. With 0, the file stays on the node you upload it to. An [[artifact]] in the spec "
     "overrides this option.",

@@ -184,7 +184,7 @@ async def _tail(scope: Scope, chain: str) -> None:
 def record_lines(row: ChainRecord) -> str:
     """Formats a record: time, node, operator, then the text, with further lines below."""
     from agent.core.formatting import finite_number
-    from agent.core.safe_text import clean
+    from discovery.text import clean
     from tui.cli.text_table import printed_time
 
     head = f"{printed_time(finite_number(row.get('at_ms')))}  {clean(row.get('node'))}  {clean(row.get('by')) or '–'}"

@@ -85,7 +85,7 @@ def test_other_or_cut_database_gets_one_line(qd: Qd, tmp_path: Path) -> None:
     assert qd("import", str(path)) == 2 and "can't be read" in one_line(qd.err)
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 def test_file_from_any_editor_gives_the_checks_and_names_the_secrets(
     qd: Qd, tmp_path: Path, encoding: str
 ) -> None:

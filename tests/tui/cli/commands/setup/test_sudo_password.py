@@ -12,7 +12,7 @@ from tui.exit_codes import Fail
 PASSWORD = " pä$s'\"\\n #%p\t"
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 @pytest.mark.parametrize("end", ["", "\n", "\r\n", "\nuser: ann\n"])
 def test_password_is_the_first_line_whatever_editor_saved_it(tmp_path: Path, encoding: str, end: str) -> None:
     (tmp_path / "file").write_bytes((PASSWORD + end).encode(encoding))

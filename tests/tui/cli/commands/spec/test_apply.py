@@ -347,7 +347,7 @@ def test_file_saved_on_windows_is_normalised_before_sending(
     qd: Qd, agent: JudgingAgent, tmp_path: Path
 ) -> None:
     saved = tmp_path / "saved.toml"
-    saved.write_bytes(SPEC.replace("\n", "\r\n").encode("utf-16"))
+    saved.write_bytes(SPEC.replace("\n", "\r\n").encode("utf-8-sig"))
     assert qd(None, str(saved)) == 0, qd.err
     assert agent.ledger.specs[-1][2] == SPEC.encode()
 
