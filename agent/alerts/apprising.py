@@ -1,19 +1,16 @@
 """Sends one notification through Apprise, in a subprocess (`python -m agent.alerts.apprising`).
 
-Reads a `SendRequest` as JSON from stdin. If sending fails, the last line on stderr gives the reason, without the URL,
+Reads a `SendRequest` as JSON from stdin. If sending fails, the last line on stderr is a `SendFailure`, without the URL,
 which may contain a password. An earlier line may have the service's login session (`AppriseStore`), which the agent
 passes in again with the next message.
 
 Incident services such as PagerDuty get the alert's id as the incident key, so that resolving the alert closes the right
 incident. All other services get plain text without markup, truncated to their length limit.
+
+During an upgrade, the running agent of the previous release starts this module by name.
 """
 
 from __future__ import annotations
-
-from agent.process.code_archive import open_archive
-
-if __name__ == "__main__":
-    open_archive()
 
 import bisect
 import contextlib
@@ -95,8 +92,7 @@ def main() -> int:
     store: AppriseStore | None = None
 
     def report(failure: SendFailure) -> None:
-        failure = targets.with_targets(failure)
-        line = msgspec.json.encode(failure).decode() if request.as_json else failure.reason
+        line = msgspec.json.encode(targets.with_targets(failure)).decode()
         print(f"\n{line}", file=sys.stderr, flush=True)
 
     def give_up(failure: SendFailure) -> NoReturn:

@@ -32,8 +32,7 @@ class CheckFiles:
     `history` has all checks, and is written rarely. `recent` has the heartbeat runs, and the checks whose state has
     changed since. After a crash, the other aggregators supply the rest.
 
-    `days` has each `History.archive`. That data is large and changes about once a day. In a file of its own, it also
-    survives a rollback to 0.6.0, which rewrites the other two files."""
+    `days` has each `History.archive`. That data is large and changes about once a day."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder

@@ -30,16 +30,10 @@ from agent.mesh.network.clock_skew import has_wrong_clock
 from agent.process.event_log import wall_ms
 from agent.process.system.interfaces import interface_networks
 from agent.process.tasks import Tasks
-from agent.spec.check_rules import (
-    REDIRECTS,
-    http_statuses,
-    required_level,
-    timeout_ms,
-)
+from agent.spec.check_rules import REDIRECTS, http_statuses, timeout_ms
 from agent.spec.spec_file import CheckSpec
 from discovery.error_log import log_and_ignore
 from discovery.identity import id_text
-from discovery.levels import CHECK_HISTORY, CHECKS, supports
 from discovery.lifecycle import State
 from discovery.member import Member, Record
 from discovery.nat import is_public, public_hosts
@@ -98,8 +92,6 @@ class CheckLoop:
         self._hosts_from_s = -inf
         self._present: dict[int, tuple[Record, Host]] = {}
         """Cache of the `Host` of each online member, with the gossip record from which it was built."""
-        self._spec_level = CHECKS
-        """The protocol feature level that an agent needs to parse the current checks."""
         self._next_s = inf
         self._whole_due_s = inf
         self._recent_from_s = -inf
@@ -110,11 +102,6 @@ class CheckLoop:
 
     def set_checks(self, checks: Sequence[CheckSpec]) -> None:
         self.node.set_checks(checks, now())
-        level = max(map(required_level, checks), default=CHECKS)
-        if level != self._spec_level:
-            self._spec_level = level
-            self._present = {}
-            self._hosts_changed = True
         self._whole_due_s = time.monotonic() + WHOLE_FIRST_S
         self._wake.set()
 
@@ -247,7 +234,7 @@ class CheckLoop:
         for key, member in (*swim.present.items(), (swim.local.id, swim.local)):
             entry = cached.get(key)
             if entry is None or entry[0] is not member.record:
-                entry = (member.record, _host(member.record, self._spec_level, present=True))
+                entry = (member.record, _host(member.record, present=True))
             self._present[key] = entry
         return [*self._offline_hosts(), *(host for _, host in self._present.values())]
 
@@ -262,9 +249,7 @@ class CheckLoop:
         entries = [*inventory.away(), *filter(None, (inventory.entry(int(key, 16)) for key in reported))]
         offline = {entry.id: entry.record for entry in entries if entry.id not in self._present}
         return [
-            _host(record, self._spec_level, present=False)
-            for record in offline.values()
-            if not inventory.is_forgotten(record)
+            _host(record, present=False) for record in offline.values() if not inventory.is_forgotten(record)
         ]
 
     def members(self, keys: Iterable[str]) -> list[Member]:
@@ -344,9 +329,8 @@ class CheckLoop:
         responses = await self._fanout.call_all(
             members, CHECK_UPDATE, CheckUpdateRequest(), LIVENESS_TIMEOUT_S, needs=None
         )
-        # "Too old" and "busy" come from the member itself. Other refusals may come from a relay.
-        refusing = set(responses.missing.old)
-        refusing.update(name for name, error in responses.missing.refused.items() if error.code == "busy")
+        # "Busy" comes from the member itself. Other refusals may come from a relay.
+        refusing = {name for name, error in responses.missing.refused.items() if error.code == "busy"}
         alive = [member for member, _ in responses.received]
         alive += [member for member in members if member.record.name in refusing]
         for member in alive:
@@ -388,7 +372,7 @@ class CheckLoop:
                 self._wake.set()
 
 
-def _host(record: Record, spec_level: int, *, present: bool) -> Host:
+def _host(record: Record, *, present: bool) -> Host:
     return Host(
         id=record.id,
         name=record.name,
@@ -398,9 +382,6 @@ def _host(record: Record, spec_level: int, *, present: bool) -> Host:
         present=present,
         limited=record.is_limited,
         is_read_only=record.is_read_only,
-        is_old=not supports(record, CHECKS),
-        lacks_history=not supports(record, CHECK_HISTORY),
-        lacks_spec=not supports(record, spec_level),
         planned=is_planned(record, record.state if present else State.DEAD),
         may_stay_off=record.back_within_s == 0,
         has_wrong_clock=record.has_wrong_clock,

@@ -215,7 +215,7 @@ class CheckManager:
     async def _of_other_mesh(self, members: list[Member], query: Query) -> Listing:
         """Returns another mesh's checks from the first member that responds, trying gateways first.
 
-        A mesh that denies access or is too old for checks gives no rows, and isn't reported as unreachable."""
+        A mesh that denies access gives no rows, and isn't reported as unreachable."""
         found = Listing()
         for member in sorted(members, key=lambda m: (m.record.kind != "gateway", m.id))[:MEMBERS_ASKED]:
             found = await fetch_pages(self._fanout, member, OWN_CHECKS, query, OTHER_MESH_TIMEOUT_S)
@@ -224,7 +224,7 @@ class CheckManager:
             if "role" in codes:
                 text = f"its checks are omitted, because it only lets this mesh observe; add --mesh {mesh}"
                 return Listing(notes=[Note(f"mesh {mesh}", text)])
-            if found.missing.old or "login" in codes:
+            if "login" in codes:
                 return Listing()
             if not found.missing.names:
                 return Listing([{**row, "mesh": mesh} for row in found.rows], notes=found.notes)

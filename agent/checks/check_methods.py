@@ -110,9 +110,7 @@ class CheckMethods:
                     await self.loop.has_met_aggregator.wait()
         if node.is_aggregator and now().s >= node.aggregator.settled_s and not node.has_wrong_clock:
             return await self.local_listing(query)
-        roster = node.aggregator.roster
-        needs_history = query.recovered or query.since_ms is not None
-        for member in self.loop.members(roster.history_aggregators if needs_history else roster.aggregators):
+        for member in self.loop.members(node.aggregator.roster.aggregators):
             found = await fetch_pages(self._fanout, member, AGGREGATED_CHECKS, query, AGGREGATOR_TIMEOUT_S)
             if not found.missing.names:
                 return found

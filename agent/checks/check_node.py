@@ -363,7 +363,7 @@ class CheckNode:
     def _take_events(self, now_s: float) -> list[OutageEvent]:
         if self.aggregator.events is None:
             return []
-        is_reporter = self.aggregator.roster.history_aggregators[0] == self._me
+        is_reporter = self.aggregator.roster.aggregators[0] == self._me
         return self.aggregator.events.take(now_s, is_reporter=is_reporter)
 
     def _prune(self, now_s: float) -> None:

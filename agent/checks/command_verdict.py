@@ -79,13 +79,11 @@ def _awaits_new_result(result: CommandResult, result_s: float, absence: Absence,
 
 def _without_result(host: Host, previous: HostState | None, lifetime_s: float, now_s: float) -> HostState:
     """Returns pending while the first result of a new or returning host is awaited, and unknown afterwards."""
-    since_s = previous.since_s if previous is not None and previous.state == UNKNOWN else now_s
-    if host.lacks_spec:
-        return HostState(host, UNKNOWN, since_s, "the agent is too old for command checks; run `qd deploy`")
     if previous is None:
         return HostState(host, PENDING, now_s, expires_s=now_s + lifetime_s)
     if previous.state == PENDING and now_s < previous.expires_s:
         return previous
+    since_s = previous.since_s if previous.state == UNKNOWN else now_s
     return HostState(host, UNKNOWN, since_s, "no recent result")
 
 

@@ -118,7 +118,7 @@ class History(msgspec.Struct, omit_defaults=True):
     removed_ms: UnixMs = 0
     """Unix time at which the check was removed from the spec; 0 while it is in the spec."""
     archive: bytes = b""
-    """The summaries of completed days, packed by `day_archive`. Versions up to 0.6.0 know only `days`."""
+    """The summaries of completed days, packed by `day_archive`."""
     quorum: QuorumLog = QuorumLog()
 
     @property
@@ -217,7 +217,7 @@ class History(msgspec.Struct, omit_defaults=True):
 
     def _merge_summaries(self, other: History, now_ms: int) -> None:
         """Keeps, for each period, the uptime summary that is based on more observations."""
-        # A history from 0.6.0 has no archive, so all of its days are added.
+        # The other history may lack its archive, which is stored in a separate file. So all of its days are added.
         for days in (other.archive, other._completed_days(DAYS, now_ms), self._completed_days(1, now_ms)):
             self.archive = day_archive.merge(self.archive, days)
         for (mine, period_ms, count), (given, _, _) in zip(self._tiers(), other._tiers(), strict=True):

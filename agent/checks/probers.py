@@ -42,13 +42,6 @@ class Host(msgspec.Struct, frozen=True, kw_only=True):
     """True if the host's `max_role` setting or its restriction forbids probing."""
     is_read_only: bool = False
     """True if the host probes like any other, but runs no command checks."""
-    is_old: bool = False
-    """True if the host's agent is too old to support checks."""
-    lacks_history: bool = False
-    """True if the host's version lacks the feature CHECK_HISTORY."""
-    lacks_spec: bool = False
-    """True if the host's agent is too old to parse the current checks, which were applied while it was offline. It
-    still runs earlier checks."""
     planned: bool = False
     """True if the host is in planned maintenance."""
     may_stay_off: bool = False
@@ -93,11 +86,11 @@ class Target(NamedTuple):
         endpoint = parse_check_url(check.url or "")
         host = endpoint.connect_host
         keys = check.url, check.contains, check.status, check.secrets, check.verify
-        newer = check.method, check.body, check.headers or None, check.absent, check.redirects, check.failures
-        # Without the newer keys the checksum must equal that of 0.4.0, whose hosts may probe or aggregate the check.
-        uses_newer_keys = any(each is not None for each in newer)
-        stamp = zlib.crc32(msgspec.json.encode(keys + newer if uses_newer_keys else keys))
-        stamp = zlib.crc32((check.tls_name or "").encode(), stamp)  # unchanged without the key
+        extra = check.method, check.body, check.headers or None, check.absent, check.redirects, check.failures
+        # Hosts compare this checksum, also during an upgrade. So a key that the check doesn't use must not change it.
+        uses_extra_keys = any(each is not None for each in extra)
+        stamp = zlib.crc32(msgspec.json.encode(keys + extra if uses_extra_keys else keys))
+        stamp = zlib.crc32((check.tls_name or "").encode(), stamp)
         is_name = bool(host) and _ip(host) is None
         return cls(check, endpoint, host, is_name, every_ms(check) / 1000, stamp)
 
@@ -187,27 +180,11 @@ class Roster:
     @cached_property
     def aggregators(self) -> list[str]:
         """Ids of the hosts that evaluate all checks and store their history, in the order in which to query them."""
-        present = [
-            host for host in self.hosts.values() if host.present and host.kind != CONSOLE and not host.is_old
-        ]
+        present = [host for host in self.hosts.values() if host.present and host.kind != CONSOLE]
         able = [host for host in present if not host.workstation] or present
-        # The seed "keepers" must not change: agents of all versions have to choose the same hosts.
+        # The seed "keepers" must not change: all agents have to choose the same hosts, also during an upgrade.
         able.sort(key=lambda host: (host.limited, _weight("keepers", host)))
-        return [
-            host.key
-            for host in sorted(able[:AGGREGATORS], key=lambda host: (host.lacks_spec, host.has_wrong_clock))
-        ]
-
-    @cached_property
-    def history_aggregators(self) -> list[str]:
-        """Ids of the hosts that evaluate checks, in the order in which to query them for history.
-
-        Hosts with a wrong clock come last, after those whose version lacks the long-term history and outage reports.
-        """
-        hosts = self.hosts
-        return sorted(
-            self.aggregators, key=lambda key: (hosts[key].has_wrong_clock, hosts[key].lacks_history)
-        )
+        return [host.key for host in sorted(able[:AGGREGATORS], key=lambda host: host.has_wrong_clock)]
 
     @cached_property
     def has_quorum(self) -> bool:
@@ -240,11 +217,7 @@ class Roster:
         """Returns the online hosts that are candidates for probing a check with the selector `on`."""
         key = on, max(POOL, count)
         if key not in self._pools:
-            able = (
-                host
-                for host in self.matching(on)
-                if host.present and not (host.limited or host.is_old or host.lacks_spec)
-            )
+            able = (host for host in self.matching(on) if host.present and not host.limited)
             self._pools[key] = _spread("pool", able, key[1])
         return self._pools[key]
 

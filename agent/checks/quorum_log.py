@@ -28,8 +28,8 @@ class QuorumLog(msgspec.Struct, frozen=True, omit_defaults=True):
     periods: tuple[tuple[UnixMs, UnixMs], ...] = ()
     """Start and end of the latest periods in which an aggregator with a quorum knew the check's state."""
     minority_changes: tuple[UnixMs, ...] = ()
-    """Times of the changes that were recorded without a quorum. Dropped changes stay listed, because version 0.6.0
-    sends them back without this log."""
+    """Times of the changes that were recorded without a quorum. Dropped changes stay listed, because another
+    aggregator's history may still have them."""
 
     def extended(
         self, periods: Iterable[tuple[int, int]] = (), minority_changes: Iterable[int] = ()

@@ -24,9 +24,6 @@ GONE_STATES = frozenset({State.DEAD.word, State.LEAVING.word})
 NO_ALERTS: Mapping[str | None, int] = {}
 _UP = "1 if the daemon, or the adopted unit or container, runs on the node."
 _RESTARTS = "Restarts of the service after a crash."
-_RESTARTS_OF_0_2_0 = (
-    "The same as quarterdeck_service_crash_restarts_total, under the name that version 0.2.0 gave it."
-)
 _MISSING = "Instances of the service that the spec wants and no node runs."
 _UNKNOWN = "1 if the services of the node are missing on this page: it didn't respond, or wasn't queried."
 _FIRING = "Alerts that are firing for it."
@@ -125,7 +122,6 @@ def build_samples(
             samples.add(
                 "service_crash_restarts", _RESTARTS, SERVICE_LABELS, service, restarts, is_counter=True
             )
-            samples.add("service_restarts", _RESTARTS_OF_0_2_0, SERVICE_LABELS, service, restarts)
 
     for daemon in DAEMONS.typed_rows(missing_daemons):
         missing = (daemon.wanted or 0) - (daemon.placed or 0)

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Protocol
 
-from agent.migrations import peer_addresses, records
+from agent.migrations import alert_records, peer_addresses, records
 from agent.migrations.rewrite import MALFORMED
 from discovery.error_log import log_and_continue, log_and_ignore
 
@@ -24,6 +24,7 @@ FOLDER_STEPS: tuple[Callable[[Path], None], ...] = (peer_addresses.add_times,)
 """Each step converts its own files with a function of `rewrite`, and does nothing in a folder without them."""
 
 RECORD_STEPS: dict[str, Callable[[dict[str, Any]], None]] = {
+    "alerts": alert_records.upgrade_alerts,
     "admin.op": records.pin_meaning,
     "control.result": records.add_exit_status,
     "node.loads": records.add_coverage_masks,

@@ -12,10 +12,8 @@ import pytest
 from tests.fleet.alert_receiver import AlertReceiver
 from tests.fleet.harness import Agent, Fleet
 from tests.fleet.test_unwatched import CHECK, apply
-from tests.fleet.test_upgrade import released_agent
 from tests.fleet.web_site import WebSite
 from tests.needs import wrong_clock
-from tests.stored.releases import code_of
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.fleet
@@ -109,21 +107,3 @@ def test_clock_that_jumps_ahead_sends_no_early_report_and_none_twice(fleet: Flee
         offset.write_text("+2h")
         times = [each["at"] for each in reports(clock, 4)]
         assert reports(phone) == [] and times[-1] - times[-2] > 3
-
-
-def test_host_of_0_4_0_refuses_reports_and_doesnt_stop_them_when_it_comes_back(
-    fleet: Fleet, tmp_path: Path
-) -> None:
-    old = released_agent(fleet, "old", code_of("0.4.0", tmp_path)).start()
-    new = fleet.agent("new", join=old).start()
-    fleet.converged([old, new])
-    with AlertReceiver() as phone:
-        for via in ("new", "old"):
-            refused = fleet.qd("contacts", "add", "phone", phone.url, "--report", OFTEN, "--via", via)
-            assert refused.returncode == 1 and "old_build" in refused.stderr and not phone.received
-        assert fleet.qd("contacts", "add", "plain", phone.url, "--no-test", "--via", "old").returncode == 0
-        kill(old)
-        wait_until(lambda: fleet.rows(new)["old"]["state"] == "dead", "its death")
-        add(fleet, "phone", phone.url, OFTEN, "--no-builtin")
-        fleet.converged([old.start(), new])
-        assert "2 hosts" in reports(phone, 2)[-1]["title"]

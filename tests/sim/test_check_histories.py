@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from agent.checks.probers import POOL, Host, Roster
+from agent.checks.probers import POOL
 from agent.checks.reports import Runs
 from agent.core.lists.checks import Fault, check_problems, uptime_of
 from agent.core.lists.listing import Query
@@ -285,16 +285,6 @@ def test_reports_for_a_token_count_together_whichever_hosts_take_them() -> None:
     row = world.rows()["backup"]
     assert (row.state, row.hosts, [each.ok for each in row.results]) == ("down", [], [True])
     assert str(row.reason).startswith("the run of ")
-
-
-@pytest.mark.parametrize("old", [1, 2, 3])
-def test_host_that_cannot_read_the_spec_probes_nothing_and_is_asked_last(old: int) -> None:
-    roster = Roster(Host(id=at, name=str(at), lacks_spec=at == old) for at in (1, 2, 3))
-    assert roster.hosts[roster.aggregators[-1]].id == old and {host.id for host in roster.pool()} == {
-        1,
-        2,
-        3,
-    } - {old}
 
 
 def test_only_checks_that_get_no_connection_name_the_others_of_their_address() -> None:

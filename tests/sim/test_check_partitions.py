@@ -194,7 +194,7 @@ def test_result_from_before_a_short_absence_counts_again_if_no_run_is_due():
     assert {world.rows(each)["queue"].state for each in world.aggregators()} == {"up"}
 
 
-def test_copy_of_an_older_version_does_not_bring_a_dropped_outage_back():
+def test_history_without_its_quorum_log_does_not_bring_a_dropped_outage_back():
     world = started(SHOP)
     world.split_off = {"n2"}
     fail_on(world, "n2")

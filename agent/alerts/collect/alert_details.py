@@ -211,12 +211,12 @@ class _Lookups:
         return []
 
     async def _log_line(self) -> list[str]:
-        """Fetches the log line that explains a container's failure. Hosts after 0.4.0 include it in the alert's text."""
+        """Fetches the log line that explains a container's failure, if the alert's text doesn't have it."""
         if not is_about_service(self._alert):
             return []
         service = await self._service()
         if service is not None and (service.health == "unhealthy" or service.engine is not None):
-            # A log doesn't explain a failing health check. Hosts that report `engine` quote the log where it helps.
+            # A log doesn't explain a failing health check. A row with `engine` already quotes the log where it helps.
             return []
         line = await self._sources.cause_in_log(int(self._node_id, 16), f"container:{self._alert.subject}")
         if not line.strip() or line[:LINE_BEGIN_CHARS] in self._alert.text:

@@ -13,7 +13,6 @@ from agent.mesh.inventory.inventory_entry import UNTRACKED_KIND
 from agent.process.event_log import wall_ms
 from agent.rpc.member_rows import MemberRows
 from discovery.identity import id_text
-from discovery.levels import ANNOUNCING, supports
 from discovery.lifecycle import State
 from discovery.member import Record
 from discovery.swim import Swim
@@ -51,10 +50,6 @@ class LocalRows:
         if self._overdue_exits():
             return True
         return bool(self._changed_members) or self._own_record is not self._swim.local.record
-
-    def do_all_announce(self) -> bool:
-        """Returns True if all present members run a version that announces changes to its problems by gossip."""
-        return all(supports(member.record, ANNOUNCING) for member in self._swim.present.values())
 
     def changes(self, *, every_row: bool = False, metrics: bool = False) -> tuple[list[Row], set[str]]:
         """Returns the node rows that changed since the last call, and the ids of nodes that have disappeared.

@@ -13,7 +13,6 @@ from agent.core.api.meshes import MeshInfo
 from agent.mesh.federation.federation import Federation
 from agent.mesh.federation.watch_table import MeshState
 from discovery.bounded_dict import BoundedDict
-from discovery.levels import MESH_WATCH, supports
 
 logger = logging.getLogger(__name__)
 
@@ -38,16 +37,6 @@ class MeshSource:
     def has_others(self) -> bool:
         return bool(self._federation.watch.table.entries)
 
-    @property
-    def is_idle(self) -> bool:
-        """True if the status of other meshes needn't be polled, because none is being monitored.
-
-        This also requires that the members run a version that announces a newly discovered mesh.
-        """
-        if self._federation.watch.table.entries:
-            return False
-        return all(supports(member.record, MESH_WATCH) for member in self._federation.candidates.sources())
-
     async def rows(self, *, only_watched: bool) -> list[AlertMeshRow]:
         """Returns a row for each known mesh.
 
@@ -55,7 +44,7 @@ class MeshSource:
         """
         federation = self._federation
         watch = federation.watch
-        is_idle = only_watched and self.is_idle
+        is_idle = only_watched and not self.has_others
         if not is_idle:
             with federation.directory_client.reading():
                 await federation.directory_client.ready()

@@ -76,7 +76,7 @@ class RemoteRows:
         down.
         """
         if view == "meshes":
-            return self.is_brief(view) and self.meshes.is_idle
+            return self.is_brief(view) and not self.meshes.has_others
         if view in LISTS and not LISTS[view].announces_changes and not is_node_idle():
             return False
         return bool(self._conditions(view)) and self.is_brief(view)

@@ -317,9 +317,7 @@ class Delivery:
         aliases = [each for each in receivers if each.target == notice.receiver.target] or [notice.receiver]
         for kind in kinds:
             for alias in aliases:
-                alert = after_delivery(
-                    alert, Notice(notice.alert, kind, alias), receivers, self._name, now.ms
-                )
+                alert = after_delivery(alert, Notice(notice.alert, kind, alias), self._name, now.ms)
         return alert
 
     def failed(self, message: Message, failure: SendFailure, now: Now) -> list[Alert]:

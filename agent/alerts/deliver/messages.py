@@ -80,7 +80,7 @@ def _short_sentence(alert: Alert, kind: str) -> str:
 def _mask_line(alert: Alert, line: str) -> Masked:
     """Redacts secrets from one line of a notification.
 
-    The host that supplied the text may not have done so, if it doesn't store the secrets or runs an older version.
+    The host that supplied the text may not have done so, if it doesn't store the secrets.
     """
     names = [alert.name, alert.node or ""]
     is_subject_a_name = " " not in alert.subject  # otherwise it may be a command line

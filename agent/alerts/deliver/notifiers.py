@@ -260,7 +260,7 @@ async def _run(program: tuple[str, ...], notification: Notification) -> None:
 
 async def _by_apprise(request: SendRequest, timeout_s: float = RESPONSE_TIMEOUT_S) -> None:
     argv = (sys.executable, "-P", "-m", "agent.alerts.apprising")
-    given = msgspec.json.encode(msgspec.structs.replace(request, as_json=True))
+    given = msgspec.json.encode(request)
     try:
         status, lines = await _process(argv, given, timeout_s)
     except ReceiverProblem as error:

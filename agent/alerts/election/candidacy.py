@@ -10,7 +10,6 @@ from itertools import chain
 
 from agent.alerts.election.notifier_election import (
     BEHIND,
-    DEFAULT,
     STOPPED,
     WRONG_CLOCK,
     Candidate,
@@ -22,7 +21,6 @@ from agent.mesh.network.clock_skew import has_wrong_clock, was_set_back
 from agent.process.event_log import wall_ms
 from agent.process.shutdown import Shutdown
 from discovery.gossip_pool import GossipPool
-from discovery.levels import supports
 from discovery.lifecycle import State
 from discovery.member import Member
 
@@ -174,14 +172,6 @@ class Candidacy:
         if capability not in self._rankings:
             self._rankings[capability] = rank_notifiers(capability, self._everybody())
         return self._rankings[capability]
-
-    def first_with(self, feature: int) -> int | None:
-        """Returns the id of the highest-ranked notifier whose version supports the feature, if any."""
-        swim = self._pool.swim
-        capable = {node for node, member in swim.present.items() if supports(member.record, feature)}
-        capable.add(swim.local.id)
-        ranking = rank_notifiers(DEFAULT, [each for each in self._everybody() if each.id in capable])
-        return ranking[0] if ranking else None
 
     def count_able(self, capability: str) -> int:
         """Counts the nodes, other than consoles, that can notify the receivers that `capability` stands for."""

@@ -24,13 +24,12 @@ STOPPED = 2 ** (8 * START_BYTES) - 1
 HOST_TICK_MS = 64
 """Unit in which hosts publish their start time. The lowest published value wins the election.
 
-A larger unit than earlier versions use (0.6.0: 32 ms) makes every node rank newer hosts first, and workstations last.
-An older notifier would close the built-in alerts whose rules it doesn't know.
+Workstations publish milliseconds, and so rank last. Versions that run side by side must use the same unit.
 """
 BEHIND = 12 * 10**11
 """Penalty added to the published start time of a host that can't write records.
 
-For scale: hosts of 0.4.0 publish about 7 * 10**11, or 12 * 10**11 with their penalty, and workstations Unix time.
+For scale: hosts publish about 3 * 10**10, and workstations more than 17 * 10**11.
 """
 WRONG_CLOCK = 15 * 10**11
 """Penalty added to the published start time of a host with a wrong clock, which ranks it after all other hosts."""
@@ -60,8 +59,8 @@ class Candidate(NamedTuple):
 class Capabilities:
     """Encodes and decodes the bits in a member record that say which rules' receivers a node can notify.
 
-    The bits for the spec's rules come first, in the format of 0.3.0. The bits for built-in alerts and for the
-    heartbeat contacts in `pinged` follow, and 0.3.0 ignores them.
+    The bits for the spec's rules come first. The bits for built-in alerts and for the heartbeat contacts in `pinged`
+    follow.
     """
 
     def __init__(self, rules: Sequence[AlertRule] = (), pinged: Collection[str] = ()) -> None:
@@ -154,11 +153,8 @@ class Capabilities:
 
 
 def _is_local(needs: ReceiverNeeds, stored: Container[str]) -> bool:
-    """Returns True if sending needs something that not every host has.
-
-    That is a program, a contact that isn't `stored` in the mesh, or Apprise, which hosts of version 0.3.0 may lack.
-    """
-    return bool(needs.program) or needs.apprise or not all(name in stored for name in needs.contacts)
+    """Returns True if sending needs what not every host has: a program, or a contact that isn't `stored` in the mesh."""
+    return bool(needs.program) or not all(name in stored for name in needs.contacts)
 
 
 def rank_notifiers(capability: str, candidates: Collection[Candidate]) -> list[int]:

@@ -167,7 +167,7 @@ class RuleMatcher:
         )
         self.when = alert.when
         self._matches_guests = alert.name == SERVICE_FAILED or selects_guests(locator)
-        """False for other rules, which would otherwise start to fire when an upgrade adds guests to the services."""
+        """True for `service failed`, and for a rule that selects guests by kind. No other rule matches a guest."""
         self._is_user_rule_on_meshes = self.view == "meshes" and not alert.builtin
         """True for a user's rule on meshes, which fires for every matching mesh, without grouping or inhibition."""
         self._since_s = _effective_since_s(alert, now)

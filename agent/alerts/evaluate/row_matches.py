@@ -77,7 +77,7 @@ def end_text(alert: Alert, view: str, problem: Problem | None) -> str:
             subject=alert.subject, node=alert.node, title=title, after=after
         )
     # The rows of the "fleet" view are nodes. A node's state describes the recovery only if the state is known to have
-    # changed. An empty `alert.state` means that the former state is unknown, as in records up to 0.3.0.
+    # changed. An empty `alert.state` means that the former state is unknown.
     is_same_state = view == "fleet" and problem is not None and alert.state in ("", problem.state)
     if problem is not None and problem.end is not None and not is_same_state:
         prefix, suffix = problem.end

@@ -160,7 +160,7 @@ class Inhibitor:
         """
         rule, row_id = key
         firing = self._known.firing_for(key)
-        if row_id == host.id and not all(alert.reports_death for alert in firing):
+        if row_id == host.id and not all(alert.cause == DEAD for alert in firing):
             # The host's own key is taken by the alert about an earlier problem.
             group_id = host_down_key(host.id)
         elif follows_host or not firing:

@@ -36,7 +36,7 @@ BATCH_BYTES = RECORD_MAX_BYTES // 2
 RECEIVERS_MAX = 1_024
 """Maximum number of receivers whose delivery state an alert records."""
 LISTED_MAX = 64
-"""Maximum length of the short lists in an alert record. Version 0.3.0 rejects longer lists."""
+"""Maximum length of the short lists in an alert record."""
 CLOSED_KEPT_MS = 24 * 3600 * 1000
 """Milliseconds for which a closed alert is listed."""
 FUTURE_MS = 120_000
@@ -92,7 +92,9 @@ class Alert(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     told_ms: UnixMs | None = None
     """Time at which a receiver last accepted the notification that the alert fires."""
     notified: Annotated[dict[ShortText, UnixMs], Meta(max_length=RECEIVERS_MAX)] | None = None
-    """Time of the last delivered firing notification, by receiver. None before the first, and in records of 0.3.0."""
+    """Time of the last delivered firing notification, by receiver. None before the first."""
+    notified_except: Annotated[list[ShortText], Meta(max_length=RECEIVERS_MAX)] | None = None
+    """If set, all receivers but these were notified at `told_ms`. The notifier moves that into `notified`."""
     ended: Annotated[list[ShortText], Meta(max_length=RECEIVERS_MAX)] = []
     """Receivers that have accepted the resolved notification."""
     process_ms: UnixMs | None = None
@@ -101,10 +103,6 @@ class Alert(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Time of the notification that the alert is over, or of the decision that none is needed."""
     by: ShortText | None = None
     """Name of the node that sent the last notification."""
-    left: Annotated[list[ShortText], Meta(max_length=LISTED_MAX)] = []
-    """Receivers that still need the notification which other receivers have accepted. Read by version 0.3.0."""
-    word: Annotated[str, Meta(max_length=8)] = ""
-    """The kind of notification, `firing` or `over`, that the receivers in `left` still need."""
     count: Annotated[int, Meta(ge=1)] = 1
     """Number of times this alert fired within the last hour."""
     began: Annotated[list[UnixMs], Meta(max_length=16)] = []
@@ -116,11 +114,11 @@ class Alert(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     covered: Annotated[list[ShortText], Meta(max_length=LISTED_MAX)] = []
     """Receivers that are notified of the same cause through another alert."""
     state: Annotated[str, Meta(max_length=STATE_CHARS)] = ""
-    """The node or service state that `text` describes. Empty for other rows, and in records up to 0.3.0."""
+    """The node or service state that `text` describes. Empty for other rows, or if unknown."""
     doubtful: bool = False
     """True if the notifier's own network may be the cause. Such an alert isn't sent late, after it has resolved."""
     title: ShortText = ""
-    """Location of the problem, such as `nginx on web-1`. Visible to all roles. Empty in records up to 0.3.0."""
+    """Location of the problem, such as `nginx on web-1`. Visible to all roles. May be empty."""
     details: Annotated[list[Annotated[str, Meta(max_length=1024)]], Meta(max_length=DETAILS_MAX)] = []
     """Additional lines of the notification, which may quote logs and name processes."""
     more: ShortText = ""
@@ -132,7 +130,7 @@ class Alert(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     planned: bool = False
     """True while the alert is muted by planned work on its node."""
     steps: Annotated[list[ShortText], Meta(max_length=LISTED_MAX)] | None = None
-    """All severity markers (`Problem.steps`) that the alert has reached. None in records up to 0.4.0."""
+    """All severity markers (`Problem.steps`) that the alert has reached. None if unknown."""
     worse_ms: UnixMs | None = None
     """Time at which the alert last became more severe. Receivers notified before then are notified again."""
     removed: bool = False
@@ -158,7 +156,7 @@ class Alert(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     unmuted_ms: UnixMs | None = None
     """Time at which the alert's latest silence or planned work ended."""
     addressed: Annotated[list[ShortText], Meta(max_length=RECEIVERS_MAX)] | None = None
-    """Receivers whose alert this was while it fired. No others get it after it has resolved. None up to 0.6.0."""
+    """Receivers whose alert this was while it fired. No others get it after it has resolved. None if unknown."""
     reasons: Annotated[dict[ShortText, ShortText], Meta(max_length=LISTED_MAX)] = {}
     """Why each receiver got the alert, or why it hasn't so far. Only shown to operators."""
 
@@ -187,11 +185,6 @@ class Alert(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     @property
     def is_firing(self) -> bool:
         return self.over_ms is None
-
-    @property
-    def reports_death(self) -> bool:
-        """True if the alert reports its node as dead. Version 0.2.0 stored that only in the text."""
-        return self.cause == DEAD or (not self.state and " is dead" in self.text)
 
     @property
     def is_closed(self) -> bool:
@@ -247,22 +240,13 @@ def _merged_routing(alert: Alert, other: Alert) -> dict[str, object]:
 
 def _merged_deliveries(alert: Alert, other: Alert) -> dict[str, Any]:
     """Returns the fields about sent notifications, combined from two records of one alert."""
-    # The record with the latest delivery (`told_ms`) supplies the sender (`by`), the receivers that still wait
-    # (`left`) and the kind of notification that they wait for (`word`).
+    # The record with the latest delivery (`told_ms`) supplies the sender (`by`).
     latest = other if (other.told_ms or 0) > (alert.told_ms or 0) else alert
-    fields: dict[str, Any] = {
-        "told_ms": latest.told_ms,
-        "by": latest.by,
-        "left": latest.left,
-        "word": latest.word,
-    }
+    fields: dict[str, Any] = {"told_ms": latest.told_ms, "by": latest.by}
     ours = alert.notified or {}
     theirs = other.notified or {}
     receivers = sorted(ours.keys() | theirs.keys())
-    if latest.notified is None and alert.told_ms != other.told_ms:
-        # Version 0.3.0 sent the latest notification, and keeps no times per receiver.
-        fields |= {"notified": None, "covered": latest.covered}
-    elif receivers:
+    if receivers:
         fields["notified"] = {name: max(ours.get(name, 0), theirs.get(name, 0)) for name in receivers}
     fields["ended"] = sorted({*alert.ended, *other.ended})
     fields["told_over_ms"] = _closed_ms((alert, other), len(receivers), was_sent=latest.told_ms is not None)
@@ -278,7 +262,7 @@ def _closed_ms(records: Iterable[Alert], notified_count: int, *, was_sent: bool)
     # `told_ms` is the time of a record's last firing notification, and `told_over_ms` is its closing time.
     for record in records:
         knew_of_sending = record.told_ms is not None or not was_sent
-        knew_all_receivers = record.notified is None or len(record.notified) == notified_count
+        knew_all_receivers = len(record.notified or ()) == notified_count
         if record.told_over_ms is not None and knew_of_sending and knew_all_receivers:
             return record.told_over_ms
     return None

@@ -21,7 +21,7 @@ _DELIMITERS = re.compile(r"[:/@?&=#,\s]+")
 
 
 class SendRequest(msgspec.Struct, frozen=True):
-    """The input of `agent.alerts.apprising`. Agents up to 0.3.0 send the first five fields."""
+    """The input of `agent.alerts.apprising`."""
 
     url: str
     title: str = ""
@@ -30,15 +30,13 @@ class SendRequest(msgspec.Struct, frozen=True):
     id: str = ""
     action: Literal["send", "check", "connect", "ping"] = "send"
     """`check` only validates the URL, `connect` stops once connected, and `ping` requests an HTTP or HTTPS URL."""
-    as_json: bool = False
-    """True if a failure is printed as a `SendFailure`, and not as its reason alone."""
     done: tuple[str, ...] = ()
     """Hashes of the recipients to skip, from the previous attempt's `SendFailure.done`."""
     severity: str = ""
     host: str = ""
     """The name of the host that the alert is about, if any."""
     store: str | None = None
-    """The store that the previous process returned for this URL, or empty. None if the agent keeps no stores."""
+    """The store that the previous process returned for this URL, or empty. None if no login session is wanted."""
     is_confined: bool = False
     """True if sending must not change this host (`send_sandbox`)."""
 

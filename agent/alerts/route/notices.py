@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from typing import NamedTuple
 from zlib import crc32
 
 from msgspec.structs import replace
 
-from agent.alerts.records.alert_record import LISTED_MAX, Alert
+from agent.alerts.records.alert_record import Alert
 from agent.alerts.records.notice_kinds import FIRING, RESOLVED, WORSE
 from agent.alerts.route.receivers import Receiver
 
@@ -50,14 +49,11 @@ def batch_key(notice: Notice) -> object:
     return None
 
 
-def after_delivery(alert: Alert, notice: Notice, others: Iterable[Receiver], by: str, now_ms: int) -> Alert:
-    """Returns the alert's record, updated for a delivered notice.
-
-    `others` are all receivers of the alert, including the notice's, and `by` is the name of the sending node.
-    """
+def after_delivery(alert: Alert, notice: Notice, by: str, now_ms: int) -> Alert:
+    """Returns the alert's record, updated for a notice that the node named `by` has delivered."""
     receiver_name = name_of(notice.receiver)
     if notice.kind == RESOLVED:
-        return _with_resolved_delivery(alert, receiver_name, by)
+        return replace(alert, ended=sorted({*alert.ended, receiver_name}), by=by)
     worsened_in_flight = notice.alert.worse_ms != alert.worse_ms
     is_first_delivery = not alert.notified
     delivery_times = dict(alert.notified or {})
@@ -70,8 +66,7 @@ def after_delivery(alert: Alert, notice: Notice, others: Iterable[Receiver], by:
     delivery_times[receiver_name] = _delivery_time_ms(alert, now_ms, worsened_in_flight)
     # `covered` lists the receivers that learn of the same cause from another alert.
     covered = [each for each in alert.covered if each != receiver_name]
-    waiting = [each for each in map(name_of, others) if each not in delivery_times and each not in covered]
-    alert = replace(
+    return replace(
         alert,
         notified=delivery_times,
         covered=covered,
@@ -79,20 +74,6 @@ def after_delivery(alert: Alert, notice: Notice, others: Iterable[Receiver], by:
         told_over_ms=None,  # reopens a closed alert, because a resolved notification has to follow
         by=by,
     )
-    return _with_waiting_receivers(alert, waiting, FIRING)
-
-
-def _with_resolved_delivery(alert: Alert, receiver_name: str, by: str) -> Alert:
-    """Returns the alert's record after the node `by` has delivered the resolved notification to a receiver."""
-    got_firing = alert.notified or {}
-    got_resolved = sorted({*alert.ended, receiver_name})
-    waiting = [each for each in got_firing if each not in got_resolved]
-    return _with_waiting_receivers(replace(alert, ended=got_resolved, by=by), waiting, RESOLVED)
-
-
-def _with_waiting_receivers(alert: Alert, waiting: list[str], kind: str) -> Alert:
-    """Returns the alert's record with the names of the receivers that still need a notification of this `kind`."""
-    return replace(alert, left=waiting[:LISTED_MAX], word=kind if waiting else "")
 
 
 def _copy_resolution(source: Alert, target: Alert) -> Alert:

@@ -245,7 +245,6 @@ class Receivers:
         found = []
         for name in sorted(self._stored.keys() - self._files()):
             with log_and_ignore(logger, "reading a stored contact", ReceiverProblem):
-                # An earlier version may have accepted the URL.
                 why = url_problem(self.urls(name)[0])
                 if why:
                     found.append(f"contact {name}: {why}, and run `qd contacts add {name} URL`")

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from agent.alerts.records.alert_record import Alert, Scope
-from agent.alerts.records.notice_kinds import FIRING, RESOLVED
 from agent.alerts.route.notices import name_of
 from agent.alerts.route.receivers import PROGRAM, Receiver
 from agent.alerts.route.scopes import scopes_of
@@ -172,24 +171,14 @@ class Router:
 
     def notified_ms(self, alert: Alert, receiver: Receiver) -> int | None:
         """Returns when the receiver's URL or program last accepted a firing notification of the alert, if ever."""
-        if alert.notified is None and alert.told_ms is not None:
-            alert = self.upgrade_record(alert)
-        notified = alert.notified or {}
+        notified = self.with_named_deliveries(alert).notified or {}
         names = (name_of(each) for each in self.for_rule(alert.name) if each.target == receiver.target)
         return max((notified[name] for name in names if name in notified), default=None)
 
-    def upgrade_record(self, alert: Alert) -> Alert:
-        """Fills in `notified` and `ended` for a record of version 0.3.0, which stored only the receivers not
-        reached.
-
-        In such a record, `left` lists those receivers, `word` is the kind of notification that they still need, and
-        `told_ms` is the time of the last delivered firing notification.
-        """
-        not_notified = set(alert.covered)
-        if alert.word == FIRING:
-            not_notified.update(alert.left)
-        notified = [name for name in map(name_of, self.for_alert(alert)) if name not in not_notified]
-        ended = alert.ended
-        if alert.word == RESOLVED:
-            ended = [name for name in notified if name not in alert.left]
-        return replace(alert, notified=dict.fromkeys(notified, alert.told_ms or 0), ended=ended)
+    def with_named_deliveries(self, alert: Alert) -> Alert:
+        """Returns the alert with `notified_except` resolved to the names of its receivers, in `notified`."""
+        if alert.notified_except is None:
+            return alert
+        names = (name for name in map(name_of, self.for_alert(alert)) if name not in alert.notified_except)
+        notified = dict.fromkeys(names, alert.told_ms or 0) | (alert.notified or {})
+        return replace(alert, notified=notified, notified_except=None)

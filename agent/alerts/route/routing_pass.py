@@ -137,9 +137,7 @@ class RoutingPass:
 
     def _route(self, alert: Alert) -> Alert:
         """Collects the alert's due notifications. Returns the updated record, or the same object if nothing changed."""
-        # A delivery time (`told_ms`) without times per receiver identifies a record of version 0.3.0.
-        if alert.notified is None and alert.told_ms is not None:
-            alert = self._router.upgrade_record(alert)
+        alert = self._router.with_named_deliveries(alert)
         was_muted = alert.quiet
         alert = self._update_muting(with_scopes(self._tracker, alert))
         has_routes = self._router.timetable(alert) is not None
@@ -170,8 +168,8 @@ class RoutingPass:
             alert.id,
             "undelivered after a week" if is_waiting else "nothing left to send",
         )
-        # Setting `told_over_ms` closes the alert. `left` and `word` describe pending deliveries.
-        return replace(alert, told_over_ms=self._now.ms, left=[], word="")
+        # Setting `told_over_ms` closes the alert.
+        return replace(alert, told_over_ms=self._now.ms)
 
     def _route_without_rule(self, alert: Alert) -> Alert:
         """Resolves an alert whose rule was removed from the spec, and returns the updated record."""

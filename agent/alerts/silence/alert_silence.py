@@ -13,8 +13,7 @@ _OF_ALERT = re.compile(r'alerts name=".*" subject=".*" id:([0-9a-z]{1,32}),/', r
 def alert_locator(alert_id: str, name: str, subject: str) -> str:
     """Returns the locator for a silence of this alert alone.
 
-    Nodes of 0.2.0 don't know the id of an alert here and compare `/NAME/SUBJECT` instead, which the `/` matches. They
-    mute all alerts with that name and subject.
+    Nodes recognise such a silence by this exact form, including the final `,/`.
     """
     name, subject = (text.replace("\\", "\\\\").replace('"', '\\"') for text in (name, subject))
     return f'alerts name="{name}" subject="{subject}" id:{alert_id},/'

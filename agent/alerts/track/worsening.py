@@ -53,7 +53,7 @@ class Worsening:
             if match is None or match.is_stale or match.missing:
                 continue  # No current data.
             if alert.steps is None:
-                # Versions up to 0.4.0 stored no severity, so the current severity becomes the baseline.
+                # The record has no severity, so the current severity becomes the baseline.
                 self._known.put(replace(alert, steps=match.steps))
                 continue
             steps = sorted({*alert.steps, *match.steps})[:LISTED_MAX]
@@ -82,7 +82,7 @@ def _has_only_spread(alert: Alert, steps: list[str]) -> bool:
 
 
 def _names_hosts(alert: Alert) -> bool:
-    """Returns True if the alert records on which hosts a job has failed. Versions up to 0.6.0 didn't store that."""
+    """Returns True if the alert records on which hosts a job has failed."""
     return any(step.startswith(HOST_MARKER_PREFIX) for step in alert.steps or ())
 
 

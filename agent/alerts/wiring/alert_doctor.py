@@ -9,7 +9,7 @@ from collections.abc import Container, Iterable, Mapping
 from agent.alerts.route.receivers import Receivers
 from agent.core.api.doctor import DoctorCheck
 from agent.spec.alert_rules import AlertRule, ReceiverNeeds
-from agent.spec.spec_file import AlertSpec, FleetSpec
+from agent.spec.spec_file import FleetSpec
 from discovery.wording import counted
 
 
@@ -68,14 +68,3 @@ def check_routes(spec: FleetSpec, contacts: Container[str]) -> list[DoctorCheck]
     from agent.spec.route_rules import broken_routes  # late: most meshes have no routes
 
     return [{"what": "routes", "ok": False, "text": text} for text in broken_routes(spec.route, contacts)]
-
-
-def check_coverage(alerts: Iterable[AlertSpec], daemons: Container[str]) -> list[DoctorCheck]:
-    """Returns a `qd doctor` warning about older alert rules whose condition changed meaning in version 0.6.0."""
-    from agent.spec.rule_coverage import changed_coverage  # late: loads agent.views
-
-    changes = list(changed_coverage(alerts, daemons))
-    if not changes:
-        return []
-    advice = "`qd apply` shows what each rule covers, and clears this warning"
-    return [{"what": "alerts", "ok": None, "text": "; ".join([*changes, advice])}]

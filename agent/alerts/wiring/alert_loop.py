@@ -255,7 +255,7 @@ class AlertLoop:
         view = self.tracker.views.get(name)
         is_change_driven = False
         try:
-            is_announced = self._remote_rows.is_announced(name) and self._rows.do_all_announce()
+            is_announced = self._remote_rows.is_announced(name)
             rows, silent = await self._remote_rows.rows(name, announced=is_announced)
             unlisted = [] if view is None else self.tracker.resolver.unlisted(view, rows, silent)
             whole = await self._remote_rows.whole_list(name, unlisted)

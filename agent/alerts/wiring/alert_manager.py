@@ -49,7 +49,6 @@ from agent.spec.builtin_alerts import routed_rules
 from agent.spec.spec_file import FleetSpec
 from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError, Refused
-from discovery.levels import REPORTS
 
 if TYPE_CHECKING:
     from agent.alerts.deliver.delivery import Delivery
@@ -293,11 +292,8 @@ class AlertManager:
         )
 
     def is_reporting(self) -> bool:
-        """Returns True if this node is elected to send the scheduled status reports.
-
-        The election skips hosts whose version doesn't support reports.
-        """
-        return self._candidacy.first_with(REPORTS) == self._context.id and self.is_settled
+        """Returns True if this node is elected to send the scheduled status reports."""
+        return self._candidacy.ranking(DEFAULT)[:1] == [self._context.id] and self.is_settled
 
     def hand_over_reports(self) -> bool:
         return self._step_back(DEFAULT)

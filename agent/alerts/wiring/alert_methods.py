@@ -52,23 +52,9 @@ MEMBERS_ASKED = 2
 UNSENDABLE_S = 1.0
 
 
-def _notified(alert: Alert, to: Iterable[str], state: AdminState) -> list[str]:
-    """Returns the receivers that got the alert's latest notification.
-
-    Version 0.3.0 stored only the receivers not reached.
-    """
-    # `told_ms` is the time of the last delivered firing notification; None if there was none.
-    if alert.notified or alert.told_ms is None:
-        return alert.ended or sorted(alert.notified or ())
-    added_after_delivery = [name for name, contact in state.contacts.items() if contact.at_ms > alert.told_ms]
-    return [name for name in to if name not in (*added_after_delivery, *alert.left, *alert.covered)]
-
-
 def alert_row(alert: Alert, mesh: str, to: Sequence[str], state: AdminState, now_ms: int) -> Row:
     """Returns one alert as a row of `qd alerts`."""
     acked = state.acks.get(alert.id)
-
-    has_sent_resolution = bool(alert.ended) or (alert.notified is None and alert.told_ms is not None)
     hold = _recorded_hold(alert, acked, has_receivers=bool(to))
     since_ms = alert.began_ms if alert.over_ms is None else alert.over_ms
     return {
@@ -81,11 +67,11 @@ def alert_row(alert: Alert, mesh: str, to: Sequence[str], state: AdminState, now
         "state": _state_name(alert, acked),
         "since_ms": max(0, now_ms - since_ms),
         # The time of the resolved notification if one was sent, and otherwise of the firing notification.
-        "told_at_ms": alert.told_over_ms if alert.told_over_ms and has_sent_resolution else alert.told_ms,
+        "told_at_ms": alert.told_over_ms if alert.told_over_ms and alert.ended else alert.told_ms,
         "by": alert.by,
         "node_id": alert.node_id,
         "to": list(to),
-        "notified": _notified(alert, to, state),
+        "notified": alert.ended or sorted(alert.notified or ()),
         "count": alert.count,
         "reason": hold.why if hold else None,
         "held_until": hold.until if hold and not alert.is_closed else None,
@@ -120,8 +106,7 @@ def _recorded_hold(alert: Alert, acked: Acked | None, *, has_receivers: bool) ->
 def with_operator(row: Row, state: AdminState, silences: Mapping[str, Silence], now_ms: int) -> Row:
     """Adds to an alert's row who acknowledged or silenced the alert, when and why.
 
-    `silences` has the single-alert silences by alert id. The responding node adds these fields, because the notifier
-    may run 0.2.0.
+    `silences` has the single-alert silences by alert id.
     """
     result = {**row, **dict.fromkeys(("operator", "operator_ms", "note", "silence", "until_ms"))}
     listed = decode_row(ListedAlert, row)
@@ -149,13 +134,9 @@ def _request(shown_id: str | None) -> OwnAlertsRequest:
     return OwnAlertsRequest() if shown_id is None else OwnAlertsRequest(id=shown_id)
 
 
-def _valid(responses: Responses[OwnListResponse], shown_id: str | None) -> list[tuple[Member, Row]]:
-    """Returns (responding member, row) for each well-formed alert row, or only for the alert `shown_id`.
-
-    The id is checked here, because nodes up to version 0.6.0 ignore it in the request and send all rows.
-    """
-    rows = ((member, row) for member, row in responses.rows() if ALERTS.parse_one(row) is not None)
-    return [(member, row) for member, row in rows if shown_id in (None, row["id"])]
+def _valid(responses: Responses[OwnListResponse]) -> list[tuple[Member, Row]]:
+    """Returns (responding member, row) for each well-formed alert row."""
+    return [(member, row) for member, row in responses.rows() if ALERTS.parse_one(row) is not None]
 
 
 class AlertMethods:
@@ -204,7 +185,7 @@ class AlertMethods:
         asked = [member for member in members if member.id in notifiers]
         responses = await self._fanout.call_all(asked, OWN_ALERTS, _request(shown_id))
         found = {row["id"]: row for row in self._own_rows(shown_id)}
-        for member, row in _valid(responses, shown_id):
+        for member, row in _valid(responses):
             # Rules may have different notifiers, and only an alert's own notifier knows what is held back.
             name = str(row["name"])
             is_its_notifier = name not in self._alerts.spec or self._alerts.notifiers(name)[:1] == [member.id]
@@ -226,9 +207,9 @@ class AlertMethods:
         quotes = self._alerts.may_quote(listed.name, alert)
         if alert is not None and (alert.title or not quotes):
             title = alert_title(alert)
-        else:  # Pending alerts and records of 0.3.0 have no title, and their subject may be a command line.
+        else:  # A pending alert has no title, and the subject may be a command line.
             title = title_of(listed.name, (listed.node if quotes else listed.subject) or self._context.mesh)
-        # The row has no severity if its notifier didn't respond or runs 0.5.0, or if its rule was removed.
+        # The row has no severity if its notifier didn't respond, or if its rule was removed.
         checks = [scope.check for scope in alert.scopes] if alert is not None else []
         severity = listed.severity or severity_of(rule or AlertRule(name=listed.name, when=""), checks)
         return {
@@ -256,26 +237,21 @@ class AlertMethods:
             *(self._other_mesh(nodes[:MEMBERS_ASKED], shown_id) for nodes in meshes.values())
         )
         rows += [
-            {**row, "mesh": member.record.mesh}
-            for responses in found
-            for member, row in _valid(responses, shown_id)
+            {**row, "mesh": member.record.mesh} for responses in found for member, row in _valid(responses)
         ]
         return Listing(rows, Unanswered.read(missing.fields(), *(each.missing.fields() for each in found)))
 
     async def _other_mesh(
         self, members: Iterable[Member], shown_id: str | None
     ) -> Responses[OwnListResponse]:
-        """Requests another mesh's alerts from each member until one responds.
-
-        Denied access or an old version isn't an error.
-        """
+        """Requests another mesh's alerts from each member until one responds. Denied access isn't an error."""
         request = _request(shown_id)
         request["mesh"] = True
         missing = []
         for member in members:
             found = await self._fanout.call_all([member], OWN_ALERTS, request, OTHER_MESH_S)
             denied = any(error.code in ("login", "role") for error in found.missing.refused.values())
-            if found.received or found.missing.old or denied:
+            if found.received or denied:
                 return Responses(found.received)
             missing.append(found.missing.fields())
         return Responses(missing=Unanswered.read(*missing))

@@ -26,7 +26,6 @@ from agent.process.event_log import wall_ms
 from agent.rpc.lists import Lists
 from agent.secrets.secret_store import may_hold_secrets
 from discovery.errors import Refused
-from discovery.levels import SECRETS, supports
 from discovery.links import Link
 from discovery.member import Member
 from discovery.wording import some_names
@@ -126,7 +125,6 @@ class ContactMethods:
             member
             for member in self._fanout.live_members()
             if may_hold_secrets(member.record.kind, member.record.max_role)
-            and supports(member.record, SECRETS)
         ]
 
     async def test(self, link: Link, request: ContactTestRequest) -> ContactTestResponse:

@@ -1,4 +1,4 @@
-"""Reads and writes the timers of pending alerts in the replicated log. Versions up to 0.6.0 ignore these records."""
+"""Reads and writes the timers of pending alerts in the replicated log."""
 
 from __future__ import annotations
 

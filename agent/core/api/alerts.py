@@ -10,7 +10,7 @@ class OwnAlertsRequest(TypedDict):
     mesh: NotRequired[bool]
     """True requests the alerts of the node's whole mesh."""
     id: NotRequired[str]
-    """Requests only this alert, with its timeline and decisions. Nodes up to 0.6.0 ignore this key."""
+    """Requests only this alert, with its timeline and decisions."""
 
 
 OWN_ALERTS = Method("own_alerts", OwnAlertsRequest, OwnListResponse)

@@ -32,9 +32,9 @@ from agent.process.event_log import wall_ms
 from agent.spec.parser import read_spec
 from discovery.errors import Refused, Unreachable
 from discovery.identity import id_text
-from discovery.levels import LEVEL
 from discovery.lifecycle import State
 from discovery.member import Record
+from discovery.versions import LEVEL
 
 OPERATOR_LINK = SimpleNamespace(login=SimpleNamespace(kind="operator"))
 MEMBER_LINK = SimpleNamespace(login=SimpleNamespace(kind="member"))

@@ -10,7 +10,6 @@ from agent.alerts.records.alert_record import Alert
 from agent.alerts.silence.alert_silence import alert_locator, silences_by_alert
 from agent.alerts.wiring.alert_methods import alert_row, with_operator
 from agent.chain.admin.admin_state import Acked, AdminState, Silence
-from agent.chain.admin.secrets import Contact
 from agent.views.alerts import VIEW, AlertRow
 from agent.views.column_layout import layout
 from agent.views.table import CellContext
@@ -46,20 +45,12 @@ def test_row_names_who_muted_the_alert(
     assert found["operator_ms"] == ({"ops1": 2_000, "ops2": 1_000}.get(found["operator"]))
 
 
-@pytest.mark.parametrize(("notified", "shown"), [({"prog": 5}, "prog"), (None, "phone, prog")])
-def test_row_names_only_receivers_that_have_the_message(notified: dict[str, int] | None, shown: str) -> None:
-    alert = Alert(id="k3f9a2", name="x", row="r", subject="s", began_ms=1, told_ms=5, notified=notified)
+def test_row_names_only_receivers_that_have_the_message() -> None:
+    alert = Alert(id="k3f9a2", name="x", row="r", subject="s", began_ms=1, told_ms=5, notified={"prog": 5})
     row = AlertRow(
         alert_row(alert, "lab", ["phone", "prog"], AdminState(), 9) | {"not_sent": "phone: 500"}, 0.0
     )
-    assert row.notified_text().startswith(f"{shown} ") and row.detail(0.0) == "not sent to phone: 500"
-
-
-@pytest.mark.parametrize("notified", [{"phone": 5}, None])
-def test_row_names_no_contact_that_was_added_later(notified: dict[str, int] | None) -> None:
-    alert = Alert(id="k3f9a2", name="x", row="r", subject="s", began_ms=1, told_ms=5, notified=notified)
-    state = AdminState(contacts={"p2": Contact("", "ops1", 7, (), "ntfy", True)})
-    assert alert_row(alert, "lab", ["p2", "phone"], state, 9)["notified"] == ["phone"]
+    assert row.notified_text().startswith("prog ") and row.detail(0.0) == "not sent to phone: 500"
 
 
 @pytest.mark.parametrize(("cells", "keys"), [(80, {"text"}), (160, {"text", "subject", "id", "told"})])

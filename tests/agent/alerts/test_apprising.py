@@ -279,7 +279,7 @@ class SendingProcess:
     def run(self, url, **fields):
         """Returns the failure that the agent would read, or None."""
         given = {"title": "my_app", "body": TEXT, "type": "failure", "id": "k3f9a2", **fields}
-        self.sys.stdin = io.BytesIO(msgspec.json.encode(SendRequest(url, as_json=True, **given)))
+        self.sys.stdin = io.BytesIO(msgspec.json.encode(SendRequest(url, **given)))
         self.sys.stderr = io.StringIO()
         try:
             status = apprising.main()

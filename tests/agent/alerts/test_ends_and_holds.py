@@ -223,7 +223,7 @@ def test_second_lost_member_of_an_array_is_news():
     assert worse.title.startswith("worse: ") and "sdb and sdc" in worse.text
 
 
-def test_alert_of_an_earlier_version_does_not_ring_for_the_steps_that_it_had():
+def test_alert_without_a_recorded_severity_does_not_count_as_worse():
     mesh = watched()
     mesh.disks = [NO_ROOM]
     mesh.titles(70)

@@ -4,8 +4,6 @@ import pytest
 
 from agent.alerts.evaluate.matchers import RuleMatcher
 from agent.spec.alert_rules import AlertRule
-from agent.spec.compat_0_5 import condition_levels
-from agent.spec.parser import read_spec
 from agent.views.daemons import DaemonRow
 from tests.agent.alerts.one_sender import Mesh, about
 
@@ -34,8 +32,6 @@ def failed_guest(guest_id, **fields):
 def test_other_rules_match_guests_only_by_kind(when, matches):
     row = DaemonRow(failed_guest("100"), 0.0)
     assert RuleMatcher(AlertRule(name="mine", when=when), row.mesh).matches(row, 0.0) == matches
-    spec = read_spec(f'[[alert]]\nname = "mine"\nwhen = "{when}"\nto = ["a"]\n')
-    assert any(condition_levels(spec)) == matches
 
 
 @pytest.mark.slow

@@ -104,7 +104,7 @@ def test_format_is_the_one_that_the_client_prefers(accepted: str, expected: tupl
 
 
 @pytest.mark.parametrize("accepted", [OPEN, PLAIN])
-def test_restarts_are_a_counter_and_keep_their_former_name(accepted: str) -> None:
+def test_restarts_are_a_counter(accepted: str) -> None:
     daemons = [{"node_id": "a", "name": "web", "state": "running", "restarts": 2}]
     kind, page = render_page(build_samples("alpha", [node("a")], daemons), accepted)
     assert kind.startswith(accepted)
@@ -115,4 +115,3 @@ def test_restarts_are_a_counter_and_keep_their_former_name(accepted: str) -> Non
         for sample in family.samples
     }
     assert found["counter", "quarterdeck_service_crash_restarts_total"] == 2
-    assert found["gauge", "quarterdeck_service_restarts"] == 2

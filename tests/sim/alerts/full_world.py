@@ -50,8 +50,6 @@ class FullHost(Host):
     """Since when each thing is wrong: `unit`, `loop`, `disk`, `no room`, `site`, `systemd`."""
     removed: set[str] = field(default_factory=set)
     is_slow: bool = False
-    is_old: bool = False
-    """True if it runs 0.4.0, which knows no `not watched`."""
     clock_ms: int = 0
     """Error of its clock."""
 
@@ -74,10 +72,7 @@ class FullWorld(World):
 
     def candidate(self, host: FullHost) -> Candidate | None:
         start_ms, able = START_MS + round(host.started_s * 1000) + host.clock_ms, self.capabilities.needs
-        if host.is_old:
-            tells = self.capabilities.pack(start_ms - 2**40, able, is_host=False)
-        else:
-            tells = self.capabilities.pack(start_ms, able, handicap=WRONG_CLOCK * bool(host.clock_ms))
+        tells = self.capabilities.pack(start_ms, able, handicap=WRONG_CLOCK * bool(host.clock_ms))
         return self.capabilities.parse(host.id, "compute", tells)
 
 
@@ -97,9 +92,6 @@ class FullAgent(Agent):
     @property
     def now(self) -> Now:
         return Now(self.world.now_s, self.world.now.ms + self.host.clock_ms)
-
-    def _elect(self) -> set[str]:
-        return super()._elect() - ({"not watched"} if self.host.is_old else set())
 
     def _turn(self) -> None:
         super()._turn()
@@ -162,7 +154,7 @@ class FullAgent(Agent):
                 for row in self.services
             ],
             "disks": [disk] * ("disk" not in host.removed),
-            "unwatched": [] if host.is_old else [*lost, *seen],
+            "unwatched": [*lost, *seen],
         }
         return {view: [row | host.about for row in of] for view, of in rows.items()}
 

@@ -33,7 +33,7 @@ BOUNDS_S = {
 TROUBLES = ("unit", "loop", "disk", "site", "systemd")
 CIRCUMSTANCES = (
     *("calm", "slow host", "another host dead", "only survivor", "wrong clock", "job", "hanging job", "ack"),
-    *("sender restarts", "sender changes", "host of 0.4.0", "agent stopped", "image job", "failed image job"),
+    *("sender restarts", "sender changes", "agent stopped", "image job", "failed image job"),
 )
 SUBJECTS = {"nginx.service": "unit", "shop": "loop", "/srv": "disk", "systemd": "systemd"}
 LAG_S = 150.0
@@ -63,7 +63,6 @@ class Pairs:
         self.victim = rng.choice(self.hosts)
         self.other = rng.choice([host for host in self.hosts if host is not self.victim])
         self.victim.is_slow = self.circumstance == "slow host"
-        self.hosts[0].is_old = self.circumstance == "host of 0.4.0"
         rules = active_rules([AlertSpec(name="not watched", for_=UNWATCHED_FOR_S)], {"phone": 0})
         self.world = FullWorld(rng, self.hosts, rules)
         self.world.apply_specs_at_random(random.Random(f"specs {seed}"))
@@ -248,7 +247,7 @@ class Pairs:
         victim = self.victim
         is_hidden = (victim.end and what != "site") or (what == "unit" and "systemd" in victim.wrong)
         is_hidden |= what == "site" and "unit" in victim.wrong  # nothing answers 502 then
-        if is_hidden or (what == "systemd" and victim.is_old):
+        if is_hidden:
             return math.inf
         if what in self.image_mutes_s:
             from_s = max(from_s, self.image_mutes_s[what] + 30)

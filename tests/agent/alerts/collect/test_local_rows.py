@@ -17,7 +17,6 @@ from agent.core.lists.listing import Listing, Query, UnreadSource
 from agent.spec.alert_rules import AlertRule
 from agent.spec.builtin_alerts import BUILTIN
 from discovery.identity import id_text
-from discovery.levels import LEVEL
 from discovery.lifecycle import State
 
 GONE = 7
@@ -185,10 +184,3 @@ def test_other_planned_work_outlasts_a_maintenance_exit_until_it_is_overdue(monk
     rows._member_rows.row = Mock(return_value={"kind": "compute", "overdue": True})
     rows.changes()
     assert rows.planned == set()
-
-
-@pytest.mark.parametrize(("level", "expected"), [(LEVEL, True), (1, False)])
-def test_one_old_member_means_that_changes_are_not_announced(level, expected) -> None:
-    rows, _ = rows_of_a_mesh_that_misses()
-    rows._swim.present = {each: SimpleNamespace(record={"level": each}) for each in (LEVEL, level)}
-    assert rows.do_all_announce() == expected

@@ -9,7 +9,6 @@ import pytest
 
 from agent.alerts.collect.mesh_source import MeshSource
 from agent.mesh.federation.watch_table import MeshState
-from discovery.levels import LEVEL
 from tests.agent.alerts.virtual_time import virtual_time
 
 
@@ -100,17 +99,10 @@ async def test_mesh_missing_from_the_directory_keeps_a_row_for_its_alert(
     assert row.watched_meshes == len(table.entries)
 
 
-@pytest.mark.parametrize(
-    ("only_watched", "level", "count"), [(True, LEVEL, 0), (False, LEVEL, 1), (True, 5, 1)]
-)
+@pytest.mark.parametrize(("only_watched", "count"), [(True, 0), (False, 1)])
 @virtual_time
-async def test_directory_is_read_only_if_a_rule_or_an_old_host_needs_it(
-    federation, only_watched, level, count
-):
+async def test_directory_is_read_only_if_a_rule_needs_it(federation, only_watched, count):
     federation.watch.table.entries.clear()
-    federation.candidates.sources = lambda: [
-        SimpleNamespace(record={"level": each}) for each in (LEVEL, level)
-    ]
     assert len(await MeshSource(federation).rows(only_watched=only_watched)) == count
     assert federation.directory_client.ready.await_count == count
 

@@ -106,7 +106,7 @@ async def test_user_rules_get_unfiltered_rows(has_user_rules, is_idle):
     rules = [AlertRule(name=view, when=view) for view in ("meshes", "disks") if has_user_rules]
     gather = AsyncMock(return_value=Listing())
     source = RemoteRows("alpha", None, DetailSources(gather, None, None, None), lambda: rules)
-    source.meshes = AsyncMock(is_idle=is_idle)
+    source.meshes = AsyncMock(has_others=not is_idle)
     await source.rows("meshes")
     await source.rows("disks")
     source.meshes.rows.assert_awaited_once_with(only_watched=not has_user_rules)

@@ -17,7 +17,6 @@ from agent.chain.admin.admin_state import Acked, AdminState, Silence
 from agent.chain.admin.secrets import Contact
 from agent.chain.hlc import Position
 from agent.core.lists.problem import CUT_OFF, DEAD, MESH_LOST
-from discovery.identity import id_text
 from tests.agent.alerts.one_sender import NO_ROUTE, Mesh, about, rule
 
 HOST = rule("host down", "fleet state:dead")
@@ -164,16 +163,6 @@ def test_next_sender_sends_only_to_those_that_got_nothing() -> None:
     mesh.failing.clear()
     mesh.restart()
     assert mesh.titles() == ["b: host down: n2"]
-
-
-def test_next_sender_goes_on_where_0_3_0_has_stopped() -> None:
-    mesh = after_death(BOTH)
-    old = {"name": "host down", "row": id_text(2), "subject": "n2", "node_id": id_text(2), "cause": "dead"}
-    sent = {"id": "old", "began_ms": 1, "told_ms": 2, "owed": True, "left": ["b"], "word": "firing"}
-    mesh.known_alerts.put(msgspec.convert(old | sent, Alert))
-    assert mesh.titles() == ["b: host down: n2"]
-    mesh.change("alive", 2)
-    assert mesh.titles() == [BACK, "b: over: host down: n2"]
 
 
 def test_lasting_alert_is_written_again_before_chains_drop_it() -> None:

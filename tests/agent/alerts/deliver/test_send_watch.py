@@ -49,9 +49,7 @@ def results(tmp_path_factory: pytest.TempPathFactory) -> Results:
         asked |= {
             (service, case): {"url": url.format(chat), "body": text} for case, (chat, text) in CASES.items()
         }
-    given = json.dumps(
-        [{**each, "title": TITLE, "type": "failure", "as_json": True} for each in asked.values()]
-    )
+    given = json.dumps([{**each, "title": TITLE, "type": "failure"} for each in asked.values()])
     argv = [sys.executable, "-m", "tests.agent.alerts.chat_stand_ins", str(tmp_path_factory.mktemp("tls"))]
     done = subprocess.run(argv, input=given, capture_output=True, text=True, timeout=180, check=False)
     assert done.returncode == 0 and TOKEN not in done.stdout, done.stderr

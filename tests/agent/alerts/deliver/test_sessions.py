@@ -127,7 +127,6 @@ async def test_message_is_repeated_at_once_only_if_a_stored_login_reached_nobody
 
     async def process(argv, given, timeout_s):
         request = json.loads(given)
-        assert request["as_json"]
         stores.append(request["store"])
         return next(results)
 

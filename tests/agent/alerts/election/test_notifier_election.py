@@ -1,4 +1,4 @@
-"""Tests which node sends, also beside nodes of 0.3.0 and workstations."""
+"""Tests which node sends, also beside workstations."""
 
 from __future__ import annotations
 
@@ -8,17 +8,13 @@ from msgspec.structs import replace
 from agent.alerts.election.notifier_election import (
     BEHIND,
     DEFAULT,
-    HOST_TICK_MS,
-    START_BYTES,
     STOPPED,
     WRONG_CLOCK,
     Capabilities,
     rank_notifiers,
 )
 from agent.spec.alert_rules import AlertRule
-from agent.spec.assignment_bits import AssignmentBits
 from agent.spec.builtin_alerts import BUILTIN
-from discovery.levels import LEVEL
 from discovery.member import MAX_TELLS_BYTES
 
 NOW_MS = 1_750_000_000_000
@@ -26,21 +22,6 @@ OWN = AlertRule(name="disk", when="fleet disk>90", to=["oncall"])
 STORED = AlertRule(name="host down", when="fleet state:dead", to=["phone"], builtin=True)
 BOTH = Capabilities([OWN, STORED], ["watchdog"])
 OF_FILE, OF_MESH = BOTH.by_alert["disk"], BOTH.by_alert["host down"]
-
-
-def test_agent_of_0_3_0_reads_the_capabilities_for_the_spec_and_ranks_behind() -> None:
-    old_bits = AssignmentBits([DEFAULT, OF_FILE])
-    old = (NOW_MS - 10**10).to_bytes(START_BYTES, "big") + old_bits.encode([DEFAULT, OF_FILE])
-    new = BOTH.pack(NOW_MS, BOTH.needs)
-    assert old_bits.decode(new[START_BYTES:]) == {DEFAULT, OF_FILE} and new[:START_BYTES] < old[:START_BYTES]
-    candidates = [
-        found for node, tells in enumerate((old, new)) if (found := BOTH.parse(node, "compute", tells))
-    ]
-    assert [rank_notifiers(way, candidates) for way in (OF_FILE, OF_MESH, BOTH.of_pings)] == [
-        [1, 0],
-        [1],
-        [1],
-    ]
 
 
 def test_most_capabilities_fit_into_a_record() -> None:
@@ -95,23 +76,16 @@ def test_host_that_is_behind_goes_on_with_a_contact_that_only_it_has() -> None:
     assert other is not None and other.capabilities == {DEFAULT, OF_MESH}
 
 
-def test_order_of_versions_full_disks_and_wrong_clocks() -> None:
+def test_order_of_full_disks_and_wrong_clocks() -> None:
     year_ms, able = 365 * 86_400_000, BOTH.needs
     in_order = [
         BOTH.pack(NOW_MS, able),
-        BOTH.pack((NOW_MS - year_ms) // 32, able, is_host=False),  # as a host of 0.6.0 publishes it
-        BOTH.pack((NOW_MS - year_ms) // 16, able, is_host=False),  # as a host of 0.5.0 publishes it
-        BOTH.pack(NOW_MS - year_ms - 2**40, able, is_host=False),  # as a host of 0.4.0 publishes it
         BOTH.pack(NOW_MS, able, handicap=BEHIND),
         BOTH.pack(NOW_MS - year_ms, able, handicap=WRONG_CLOCK),
         BOTH.pack(NOW_MS, able, is_host=False),
     ]
     places = [BOTH.parse(1, "compute", tells).start_ms for tells in in_order]
     assert places == sorted(set(places))
-
-
-def test_each_feature_level_ranks_before_the_previous_one() -> None:
-    assert HOST_TICK_MS == 2 ** (LEVEL - 1), "double HOST_TICK_MS when you raise LEVEL"
 
 
 def test_oldest_nodes_are_elected_and_consoles_last_also_if_nobody_has_the_contact():
@@ -138,7 +112,7 @@ def test_host_outside_the_election_is_not_presumed_to_send(encoded):
         ({}, True),
         ({"run": ["page"]}, False),
         ({"to": ["oncall", "file"]}, False),
-        ({"to": ["ntfy://127.0.0.1/a"]}, False),
+        ({"to": ["ntfy://127.0.0.1/a"]}, True),
     ],
 )
 def test_host_with_other_rules_is_presumed_to_have_only_stored_contacts(fields, is_presumed):

@@ -23,12 +23,9 @@ from agent.spec.alert_rules import AlertRule, check_mesh, for_ms, needs_of, remi
 from agent.spec.builtin_alerts import JOB_ALERT, active_rules
 from agent.spec.parser import read_spec
 from agent.spec.spec_file import AlertSpec, FleetSpec
-from agent.views.alerts import AlertRow
 from agent.views.daemons import DaemonRow
 from agent.views.failures import FailureRow
 from agent.views.node_row import NodeRow
-from agent.views.registry import VIEWS, parse_locator
-from agent.views.row_filter import compile_filter
 from discovery.errors import LocalError
 
 WHOLE = """
@@ -182,7 +179,6 @@ API_ILL = [{"code": "daemon_unhealthy", "detail": "api"}]
     [
         ("fleet state:degraded", {"causes": API_ILL}, True),
         ("fleet state:degraded", {"causes": [*API_ILL, {"code": "service"}]}, True),
-        ("fleet state:degraded", {"reason": "daemon api unhealthy"}, True),  # a node of 0.3.0
         ("fleet state:degraded", {"causes": [*API_ILL, {"code": "disk"}]}, False),
         ("fleet state:degraded", {"reason": "daemon api unhealthy", "causes": [{"code": "later"}]}, False),
         ("fleet disk>90", {"causes": API_ILL}, False),
@@ -267,16 +263,14 @@ def test_alert_that_can_never_fire_is_reported_and_accepted(when: str, why: str)
     assert RuleMatcher(spec, "alpha").name == "host down"
 
 
-def test_doctor_reports_an_alert_that_can_never_fire_or_whose_coverage_changed(tmp_path: Path) -> None:
-    def checked(when: str, level: int = 6) -> tuple[bool | None, str]:
+def test_doctor_reports_an_alert_that_can_never_fire(tmp_path: Path) -> None:
+    def checked(when: str) -> tuple[bool | None, str]:
         (spec,) = rules(alert(when=f"'{when}'", to='["json://127.0.0.1/x"]'))
         node = SimpleNamespace(
             failures=dict,
-            _chains=SimpleNamespace(spec_record=SimpleNamespace(level=level)),
             _stored={},
             _pinged=[],
             fleet_spec=FleetSpec(alert=[AlertSpec(name=spec.name, when=when)]),
-            start_timeouts_s={},
             spec={spec.name: spec},
             capabilities=Capabilities([spec]),
             contacts=Receivers(tmp_path),
@@ -286,8 +280,6 @@ def test_doctor_reports_an_alert_that_can_never_fire_or_whose_coverage_changed(t
         return found["ok"], found["text"]
 
     assert checked("fleet state:dead")[0] is True
-    assert checked("disks tag.role=db")[0] is True
-    assert "host down: the coverage of `tag.role=db` has changed" in checked("disks tag.role=db", level=0)[1]
     ok, text = checked("fleet state:down")
     assert ok is False and 'host down: never fires: `when`: state is never "down"; it is dead, ' in text
 
@@ -298,16 +290,6 @@ def test_silence_of_one_alert_mutes_no_later_one_of_the_same_name() -> None:
     assert hush.matches('disk "a"', "web-1", {}, 0.0, "k3f9a2")
     assert not hush.matches('disk "a"', "web-1", {}, 0.0, "p7m2xx")
     assert not hush.matches('disk "a"', "web-1", {}, 0.0)
-
-
-def test_older_nodes_read_the_silence_of_one_alert_by_name_and_subject() -> None:
-    locator = parse_locator(alert_locator("k3f9a2", 'disk "a"', "web-1"))
-    table = VIEWS["alerts"].new_table()
-    test = compile_filter(locator, table.schema, table.search, table.tags)
-    assert test is not None
-    for subject, covers in (("web-1", True), ("web-10", False)):
-        row = AlertRow({"name": 'disk "a"', "subject": subject, "node": None}, 0.0)  # all that 0.2.0 fills in
-        assert test(row, 0.0) is covers
 
 
 def test_alert_in_force_that_begins_with_the_name_of_a_later_view_still_finds_its_nodes() -> None:

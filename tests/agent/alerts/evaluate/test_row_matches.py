@@ -82,7 +82,7 @@ def failure(source: str, age_s: float, node: int = 1, **more: Any) -> FailureRow
         ({"node": None, "node_id": None, "wanted": 3, "placed": 2}, None),
         ({"node": None, "node_id": None, "wanted": 1, "placed": 0, "held_for": "drain"}, None),
         ({"kind": "unit", "state": "failed", "failing": False}, None),
-        ({"kind": "unit", "state": "failed"}, "api on web-1 has failed"),  # a host of 0.3.0
+        ({"kind": "unit", "state": "failed", "failing": True}, "api on web-1 has failed"),
         ({"kind": "unit", "state": "failed", "name": "man-db.service"}, None),
     ],
 )

@@ -155,7 +155,7 @@ def test_isolated_host_has_contact_again_once_it_responds_after_a_peer_returned(
         (OWN, None, HOST, "n2", DEAD),
         (OWN, replace(ALERT, owed=True), OWN, "shop", ""),
         (HOST, replace(ALERT, row=N2), ("rule", host_down_key(N2)), "n2", DEAD),
-        (HOST, replace(ALERT, row=N2, text="n2 is dead"), HOST, "shop", DEAD),
+        (HOST, replace(ALERT, row=N2, cause=DEAD), HOST, "shop", DEAD),
         (
             HOST,
             replace(ALERT, row=N2, text="api is dead", state="degraded"),

@@ -51,11 +51,6 @@ def test_half_of_a_split_mesh_undoes_nothing_that_the_other_has_sent() -> None:
             assert (alert.notified, alert.over_ms, alert.is_closed) == ({"mail": 5, "phone": 6}, 8, False)
 
 
-def test_end_that_an_agent_of_0_3_0_has_sent_closes_the_alert() -> None:
-    sent = replace(BEGUN, told_ms=5, notified={"mail": 5})
-    assert known_after((1, sent), (2, replace(BEGUN, told_ms=5, over_ms=8, told_over_ms=9))).unclosed() == []
-
-
 def test_merged_record_has_all_steps_recoveries_and_the_latest_times() -> None:
     one = replace(
         BEGUN, told_ms=5, by="n1", notified={"a": 5, "b": 4}, ended=["a"], steps=["full"], worse_ms=3
@@ -110,13 +105,7 @@ def test_pruning_keeps_undelivered_alerts_and_the_newest_closed_ones(monkeypatch
         ({}, {"over_ms": 9, "lapsed": True, "told_over_ms": 9}, True),
         ({}, {"steps": []}, True),
         ({"over_ms": 8, "end": "ours"}, {"over_ms": 9, "end": "theirs"}, False),
-        (
-            {"told_ms": 5, "notified": {"a": 5}},
-            {"told_ms": 6, "left": ["b"], "word": "over", "covered": ["c"]},
-            True,
-        ),
         ({"told_ms": 5}, {"told_ms": 5, "notified": {"a": 5}}, True),
-        ({"told_ms": 5}, {"told_ms": 5, "left": ["b"]}, False),
         ({"steps": [f"{step:02}" for step in range(64)]}, {"steps": ["z"]}, False),
     ],
 )

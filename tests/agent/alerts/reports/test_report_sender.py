@@ -68,18 +68,15 @@ async def test_rejected_report_is_retried_with_backoff_by_the_same_host(cluster,
     assert first.alerts.waiting_contacts() == {}
 
 
-@pytest.mark.parametrize("fault", ["no route", "old version", "full disk"])
+@pytest.mark.parametrize("fault", ["no route", "full disk"])
 @virtual_time
 async def test_standby_sends_the_report_if_the_first_host_cannot(cluster, fault):
     first, _, _ = await start(cluster)
     await asyncio.sleep(45)
     if fault == "no route":
         cluster.failures["n1"] = NO_ROUTE
-    elif fault == "full disk":
-        first.chain.unwritable.add(ALERTS)
     else:
-        first.life.stopping = True  # 0.4.0 stays in the election, but has no code for reports
-        first.publish(level=4)
+        first.chain.unwritable.add(ALERTS)
     assert await cluster.routes(80) == ["n2 to a"]
     assert first.alerts.waiting_contacts() == {}
 

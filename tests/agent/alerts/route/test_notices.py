@@ -52,31 +52,27 @@ def test_long_receiver_names_fit_into_a_record_and_stay_distinct():
 def test_first_delivery_stores_the_sent_text_and_keeps_a_resolution_that_came_meanwhile():
     resolved = replace(ALERT, text="other", over_ms=5, end="gone", removed=True, lapsed=True)
     expected = replace(resolved, text="sent", notified={"a": 9}, told_ms=9, by="n1")
-    assert after_delivery(resolved, NOTICE, [NOTICE.receiver], "n1", 9) == expected
+    assert after_delivery(resolved, NOTICE, "n1", 9) == expected
 
 
-def test_later_delivery_reopens_the_record_and_lists_the_remaining_receivers():
+def test_later_delivery_reopens_the_record():
     alert = replace(ALERT, notified={"b": 2}, covered=["a", "c"], told_ms=2, told_over_ms=5)
-    expected = replace(
-        ALERT, notified={"a": 9, "b": 2}, covered=["c"], told_ms=9, by="n1", left=["d"], word="firing"
-    )
-    assert after_delivery(alert, NOTICE, map(Receiver, "abcd"), "n1", 9) == expected
+    expected = replace(ALERT, notified={"a": 9, "b": 2}, covered=["c"], told_ms=9, by="n1")
+    assert after_delivery(alert, NOTICE, "n1", 9) == expected
 
 
-@pytest.mark.parametrize(("ended", "left", "word"), [([], ["b"], "over"), (["b"], [], "")])
-def test_delivered_recovery_lists_the_notified_receivers_that_lack_it(ended, left, word):
-    alert = replace(ALERT, notified={"a": 2, "b": 2}, ended=ended)
-    found = after_delivery(alert, NOTICE._replace(kind="over"), map(Receiver, "abc"), "n2", 9)
-    assert found == replace(alert, ended=["a", *ended], left=left, word=word, by="n2")
+def test_delivered_recovery_is_recorded_with_its_sender():
+    alert = replace(ALERT, notified={"a": 2, "b": 2}, ended=["b"])
+    found = after_delivery(alert, NOTICE._replace(kind="over"), "n2", 9)
+    assert found == replace(alert, ended=["a", "b"], by="n2")
 
 
 def test_first_delivery_keeps_what_routing_has_recorded_for_other_receivers():
     notes = {"deferred": ["b"], "addressed": ["a", "b"], "reasons": {"b": "held"}}
-    delivered = after_delivery(replace(ALERT, **notes), NOTICE, [], "n1", 9)
+    delivered = after_delivery(replace(ALERT, **notes), NOTICE, "n1", 9)
     assert {key: getattr(delivered, key) for key in notes} == notes
 
 
-def test_later_delivery_keeps_the_stored_text_and_lists_no_more_receivers_than_fit():
+def test_later_delivery_keeps_the_stored_text():
     alert = replace(ALERT, text="first", notified={"b": 2})
-    delivered = after_delivery(alert, NOTICE, [Receiver(str(number)) for number in range(70)], "n1", 9)
-    assert (delivered.text, len(delivered.left)) == ("first", 64)
+    assert after_delivery(alert, NOTICE, "n1", 9).text == "first"

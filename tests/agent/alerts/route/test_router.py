@@ -1,7 +1,5 @@
 """The router is the only place that chooses an alert's receivers."""
 
-import pytest
-
 from agent.alerts.records.alert_record import Alert
 from agent.alerts.route.receivers import Receiver
 from agent.alerts.route.router import Router
@@ -17,26 +15,20 @@ def test_routing_rule_in_the_router_applies_to_firing_and_resolved_notifications
     mesh = Mesh(rule("down", "fleet state:dead", to="ab"), size=6)
     mesh.change("dead", 2, 3)
     assert sorted(mesh.titles()) == ["a: down: n2", "b: down: n3"]
-    assert [alert.left for alert in mesh.known_alerts.all_firing()] == [[], []]
     mesh.change("alive", 2, 3)
     assert sorted(mesh.titles()) == ["a: over: down: n2", "b: over: down: n3"]
     assert mesh.known_alerts.unclosed() == []
 
 
-@pytest.mark.parametrize(
-    ("word", "notified", "ended"), [("firing", "a", []), ("over", "ab", ["a"]), ("", "ab", [])]
-)
-def test_record_of_0_3_0_says_who_was_notified(word, notified, ended):
+def test_all_receivers_but_the_listed_exceptions_count_as_notified():
     router = Router(
         Mesh(rule("r", "fleet state:dead")).tracker,
         lambda rule: [Receiver(name, f"url-{name}") for name in "abc"],
     )
-    old = Alert(
-        id="x", name="r", row="r", subject="s", began_ms=1, told_ms=5, left=["b"], covered=["c"], word=word
-    )
-    upgraded = router.upgrade_record(old)
-    assert (upgraded.notified, upgraded.ended) == (dict.fromkeys(notified, 5), ended)
+    alert = Alert(id="x", name="r", row="r", subject="s", began_ms=1, told_ms=5, notified_except=["c"])
+    named = router.with_named_deliveries(alert)
+    assert (named.notified, named.notified_except) == ({"a": 5, "b": 5}, None)
     for name in "abcd":
         alias = Receiver("alias", f"url-{name}")
-        assert router.was_notified(old, alias) == (name in notified)
-        assert router.routes_to(["r"], alias, old, 5) == (name != "d")
+        assert router.was_notified(alert, alias) == (name in "ab")
+        assert router.routes_to(["r"], alias, alert, 5) == (name != "d")

@@ -104,9 +104,9 @@ def test_escalation_that_two_rules_see_reaches_a_receiver_once(fields, expected)
 def test_escalation_during_a_delivery_is_sent_afterwards():
     receiver = Receiver("a")
     worse = replace(NEW, worse_ms=950_000)
-    delivered = after_delivery(worse, Notice(NEW, "firing", receiver), [receiver], "n1", 960_000)
+    delivered = after_delivery(worse, Notice(NEW, "firing", receiver), "n1", 960_000)
     assert due(delivered) == ["y worse"]
-    assert due(after_delivery(delivered, Notice(worse, "firing", receiver), [receiver], "n1", 940_000)) == []
+    assert due(after_delivery(delivered, Notice(worse, "firing", receiver), "n1", 940_000)) == []
 
 
 @pytest.mark.parametrize(
@@ -189,7 +189,7 @@ def test_confirmed_problem_that_outlasts_its_muting_and_its_duplicate_is_owed_fr
 
 def test_resolved_duplicate_is_recorded_as_covered_and_closed():
     alert = replace(NEW, over_ms=990_000)
-    found = routed(SENT, replace(alert, left=["a"], word="firing"))
+    found = routed(SENT, alert)
     reasons = {"a": "another alert has reported its cause: one (x)"}
     assert found.changed == [replace(alert, covered=["a"], told_over_ms=NOW.ms, reasons=reasons)]
 

@@ -188,7 +188,9 @@ def test_end_that_others_are_sending_is_not_sent_again_by_a_node_that_was_cut_of
     assert [text[:12] for _, _, text in mesh.messages()] == ["n1 sees only"]
     mesh.answers = True
     about: Any = {"name": "host down", "row": id_text(2), "subject": "n2", "node": "n2", "cause": "dead"}
-    dead = Alert(id="theirs", node_id=id_text(2), began_ms=1, told_ms=1, by="n3", owed=True, **about)
+    dead = Alert(
+        id="theirs", node_id=id_text(2), began_ms=1, told_ms=1, notified={"a": 1}, by="n3", owed=True, **about
+    )
     mesh.known_alerts.put(dead)  # the others have sent this
     mesh.change("alive", 2)
     assert mesh.messages() == []

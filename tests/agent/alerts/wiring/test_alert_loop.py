@@ -96,7 +96,7 @@ async def test_unreadable_list_resolves_nothing_and_is_polled_again(cluster, fau
     assert await cluster.titles(40) == [f"{RESOLVED}, removed"]
 
 
-@pytest.mark.parametrize("situation", ["idle", "pending", "silent host", "old host", "member changed", "ack"])
+@pytest.mark.parametrize("situation", ["idle", "pending", "silent host", "member changed", "ack"])
 @virtual_time
 async def test_polling_slows_down_only_while_every_change_would_be_announced(cluster, situation):
     _, _, third = await cluster.start(rule("disk full", BUILTIN["disk full"].when, **{"for": "1h"}))
@@ -104,8 +104,6 @@ async def test_polling_slows_down_only_while_every_change_would_be_announced(clu
         cluster.rows["disks"] = [disk(2)]
     elif situation == "silent host":
         cluster.silent.add("n3")
-    elif situation == "old host":
-        third.publish(level=3)
     await asyncio.sleep(240)
     if situation == "member changed":
         third.publish(version=2)

@@ -214,7 +214,6 @@ SENT = {"told_ms": 2, "notified": {"b": 2, "a": 2}}
         (CLOSED | SENT, {"reason": None, "told_at_ms": 2, "notified": ["a", "b"]}),
         (CLOSED | SENT | {"ended": ["b"]}, {"told_at_ms": 6, "notified": ["b"]}),
         (SENT | {"ended": ["b"]}, {"told_at_ms": 2}),
-        (CLOSED | {"told_ms": 2, "left": ["a"], "covered": ["b"]}, {"told_at_ms": 6, "notified": ["c"]}),
     ],
 )
 def test_row_says_who_was_notified_or_why_nobody_was(fields, expected):
@@ -402,10 +401,10 @@ async def test_watch_frame_gets_the_alert_count_the_silences_and_the_gap(cluster
 
 
 @virtual_time
-async def test_old_host_that_sends_all_alerts_adds_only_the_requested_one(cluster):
+async def test_other_mesh_is_asked_only_for_the_requested_alert(cluster):
     own, other = (Host(cluster, number) for number in (1, 2))
     other.publish(mesh="beta")
-    rows = [alert_row(replace(ALERT, id=name), "beta", [], AdminState(), 9) for name in "xy"]
+    rows = [alert_row(replace(ALERT, id="y"), "beta", [], AdminState(), 9)]
     fanout = SimpleNamespace(
         call_all=AsyncMock(return_value=Responses([(other, {"rows": rows})])),
         live_nodes=AsyncMock(return_value=[other]),

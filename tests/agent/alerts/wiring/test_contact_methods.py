@@ -75,7 +75,6 @@ async def test_wrong_clock_is_not_reported_to_other_hosts(hosts, monkeypatch):
         ({1}, "workstation", {}, "n2"),
         (set(), "no secrets", {}, "n2"),
         (set(), "no secrets", {"workstation": True}, "n3"),
-        (set(), "no secrets", {"level": 1}, "n3"),
         (set(), "no secrets", {"kind": "console"}, "n3"),
     ],
 )

@@ -68,7 +68,7 @@ def site(cluster, monkeypatch):
     site = Site(cluster)
     monkeypatch.setattr(MeshSource, "rows", lambda self, only_watched: asyncio.sleep(0, [copy(site.shop)]))
     monkeypatch.setattr(MeshSource, "find", lambda self, names, timeout_s: asyncio.sleep(0, False))
-    monkeypatch.setattr(MeshSource, "is_idle", False)
+    monkeypatch.setattr(MeshSource, "has_others", True)
     return site
 
 

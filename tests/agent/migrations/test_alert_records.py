@@ -1,0 +1,61 @@
+"""Tests that the alerts of 0.2.0 and 0.3.0 continue where their last notifier stopped."""
+
+from copy import deepcopy
+
+import msgspec
+import pytest
+
+from agent.alerts.records.alert_record import Alert
+from agent.chain.hlc import Position
+from agent.migrations.alert_records import upgrade_alerts
+from discovery.identity import id_text
+from tests.agent.alerts.deliver.test_delivery import BACK, BOTH, after_death
+
+N2 = id_text(2)
+OF_0_2_0 = {
+    "id": "old",
+    "name": "host down",
+    "row": N2,
+    "subject": "n2",
+    "node_id": N2,
+    "text": "n2 is dead",
+    "began_ms": 1,
+    "told_ms": 2,
+    "owed": True,
+}
+
+
+def upgraded(alert):
+    body = {"alerts": [deepcopy(alert)]}
+    upgrade_alerts(body)
+    return body
+
+
+@pytest.mark.parametrize(
+    ("fields", "titles"),
+    [
+        ({}, []),
+        ({"cause": "dead"}, []),
+        ({"cause": "dead", "left": ["b"], "word": "firing"}, ["b: host down: n2"]),
+    ],
+)
+def test_only_waiting_receivers_get_the_alert_and_all_get_its_resolution(fields, titles):
+    mesh = after_death(BOTH)
+    mesh.known_alerts.apply(Position(mesh.now.ms, 0, 1, 1), upgraded(OF_0_2_0 | fields))
+    assert mesh.titles() == titles
+    mesh.change("alive", 2)
+    assert mesh.titles() == [BACK, "b: over: host down: n2"]
+
+
+@pytest.mark.parametrize(
+    ("fields", "cause"), [({}, "dead"), ({"row": "api"}, ""), ({"text": "n2 is degraded"}, "")]
+)
+def test_only_the_death_of_the_host_becomes_the_cause(fields, cause):
+    [alert] = upgraded(OF_0_2_0 | fields)["alerts"]
+    assert msgspec.convert(alert, Alert).cause == cause
+
+
+@pytest.mark.parametrize("fields", [{"notified": {"a": 2}}, {"told_ms": None}])
+def test_current_alert_is_unchanged(fields):
+    alert = OF_0_2_0 | {"state": "degraded", "text": "api is dead"} | fields
+    assert upgraded(alert) == {"alerts": [alert]}
