@@ -18,7 +18,6 @@ from agent.checks.own_commands import Outcome
 from agent.core.lists.checks import DOWN, UNKNOWN, UP, WARNING
 from agent.core.quantities import duration_text
 from agent.process.descendants import MARK, is_running
-from agent.process.host_text import host_text
 from agent.process.masking import Source, without_first_line
 from agent.process.process_id import ProcessEnd, ProcessId, poll_exit
 from agent.process.program import Account, Program
@@ -172,7 +171,9 @@ class _OutputPipe:
         line, newline, _ = self._head.lstrip().partition(b"\n")
         is_truncated = not newline and len(self._head) == KEPT_BYTES
         # A secret may have a vertical bar, so the performance data is removed last.
-        quoted = quote_line(Source.COMMAND_CHECK, host_text(line), is_truncated=is_truncated)
+        quoted = quote_line(
+            Source.COMMAND_CHECK, line.decode(errors="backslashreplace"), is_truncated=is_truncated
+        )
         return quoted.partition("|")[0].rstrip()
 
     def last_line(self) -> str:
@@ -181,7 +182,7 @@ class _OutputPipe:
         is_truncated = self._total_bytes > len(self._tail)
         whole_lines = without_first_line(self._tail) if is_truncated else self._tail
         line = whole_lines.rstrip().rpartition(b"\n")[2].lstrip()
-        return quote_line(Source.COMMAND_CHECK, host_text(line)) or self.first_line()
+        return quote_line(Source.COMMAND_CHECK, line.decode(errors="backslashreplace")) or self.first_line()
 
     def close(self) -> None:
         if self._pause is not None:

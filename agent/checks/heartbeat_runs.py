@@ -9,15 +9,15 @@ from msgspec.structs import replace
 
 from agent.checks.reports import FailedRun, Runs
 from agent.host.services.service import signal_text
-from agent.process.event_log import without_controls
 from agent.process.home.heartbeat_spool import LINE_MAX_CHARS, LINES_MAX, Report
 from agent.process.masking import Masked, Source, mask
 from agent.process.system.textfiles import strip_colours
+from discovery.text import clean
 
 
 def quote_line(source: Source, line: str, *, is_truncated: bool = False) -> Masked:
     """Returns an output line without colours and secrets, safe for notifications and for every role."""
-    printable = without_controls(strip_colours(line).replace("\t", "    ")).rstrip()
+    printable = clean(strip_colours(line).replace("\t", "    ")).rstrip()
     return mask(source, printable, max_chars=LINE_MAX_CHARS, is_truncated=is_truncated)
 
 

@@ -47,7 +47,7 @@ class ConfigFiles:
         file = self._resolve(path)
         if self._files_read > FILES_MAX or file.stat().st_size > FILE_MAX_BYTES:
             raise OSError("the configuration is too large")
-        return file.read_bytes().decode(errors="replace").removeprefix("\ufeff").replace("\r\n", "\n")
+        return file.read_text("utf-8-sig", "replace")
 
     def matching(self, pattern: PurePosixPath) -> list[PurePosixPath]:
         """Returns the regular files that an include pattern names."""

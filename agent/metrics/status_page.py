@@ -19,10 +19,10 @@ from agent.core.lists.checks import CHECKS, UP, ListedCheck, check_problems
 from agent.core.lists.decode_row import decode_row
 from agent.core.lists.nodes import ListedNode
 from agent.core.lists.problem import CUT_OFF, DEAD, Problem, Rank, worst
-from agent.core.safe_text import clean
 from agent.metrics.daily_usage import DailyUsage
 from agent.views.node_causes import causes_of, only_busy
 from discovery.lifecycle import State
+from discovery.text import clean
 from discovery.wording import counted
 
 CONTENT_TYPE = "text/html; charset=utf-8"

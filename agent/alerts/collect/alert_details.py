@@ -32,13 +32,14 @@ from agent.core.lists.listing import Listing, Query
 from agent.core.lists.problem import CUT_OFF, DEAD
 from agent.core.lists.services import SERVICES, ListedService
 from agent.core.lists.unconfirmed import UNCONFIRMED
-from agent.core.safe_text import clean, elide, shorten
+from agent.core.safe_text import elide, shorten
 from agent.host.changes.hint import RELATED_WINDOW_MS
 from agent.host.changes.problem_start import service_failed_ms
 from agent.process.event_log import wall_ms
 from agent.process.system.textfiles import strip_colours
 from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError
+from discovery.text import clean
 from discovery.wording import some_names
 
 logger = logging.getLogger(__name__)

@@ -21,10 +21,11 @@ from agent.core.lists.problem import DAEMON
 from agent.core.lists.processes import PROCESSES
 from agent.core.lists.unconfirmed import UNCONFIRMED
 from agent.core.quantities import size_text
-from agent.core.safe_text import clean, shorten
+from agent.core.safe_text import shorten
 from agent.host.changes.hint import likely_cause
 from agent.host.disks.space import FULL_UNTIL
 from agent.views.checks import CheckRow
+from discovery.text import clean
 from discovery.wording import some_names, span_text
 
 LAST_LINE_MS = 900_000

@@ -13,9 +13,10 @@ from agent.alerts.records.alert_record import Alert
 from agent.alerts.records.notice_kinds import FIRING, RESOLVED
 from agent.alerts.records.send_attempt import TEST_ID
 from agent.core.lists.problem import CUT_OFF, DEAD, MESH_LOST, REPORT
-from agent.core.safe_text import clean, elide, shorten
+from agent.core.safe_text import elide, shorten
 from agent.process.masking import Masked, Source, mask
 from agent.process.system.textfiles import strip_colours
+from discovery.text import clean
 from discovery.wording import counted, some_names, span_text
 
 TITLE_CHARS = 80

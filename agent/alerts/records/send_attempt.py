@@ -9,6 +9,8 @@ from urllib.parse import unquote
 
 import msgspec
 
+from discovery.text import clean
+
 REASON_CHARS_MAX = 200
 RETRY_AFTER_MAX_S = 24 * 3600.0
 BUSY_STATUSES = (429, 503)
@@ -105,5 +107,5 @@ def without_url(text: str, url: str) -> str:
     for part in sorted(parts, key=len, reverse=True):
         if len(part) >= _SHORTEST_PART:
             text = re.sub(re.escape(part), "…", text, flags=re.IGNORECASE)
-    line = "".join(char if char.isprintable() else "?" for char in " ".join(text.split()))
+    line = clean(" ".join(text.split()))
     return line.replace("; ", ", ")[:REASON_CHARS_MAX]

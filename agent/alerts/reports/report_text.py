@@ -14,11 +14,12 @@ from agent.core.lists.images import IMAGES
 from agent.core.lists.jobs import JOBS
 from agent.core.lists.listing import Listing
 from agent.core.lists.patches import PATCHES
-from agent.core.safe_text import clean, elide, shorten
+from agent.core.safe_text import elide, shorten
 from agent.process.masking import Source, mask
 from agent.spec.schedule import local_text
 from agent.views.fleet import Fleet
 from agent.views.status import MeshLists, fleet_problems, gap_notes, plain_sentence, verdict
+from discovery.text import clean
 from discovery.wording import counted, some_names
 
 LINES_MAX = 20

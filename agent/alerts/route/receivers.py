@@ -168,6 +168,8 @@ class Receivers:
                 text = decode_text(file.read(FILE_MAX_BYTES), "replace")
         except OSError as error:
             raise ReceiverProblem(f"contact {name}: {(error.strerror or str(error)).lower()}") from error
+        except ValueError as error:
+            raise ReceiverProblem(f"contact {name}: {error}") from error
         lines = enumerate((line.strip() for line in text.splitlines()), 1)
         urls = [(number, line) for number, line in lines if line and not line.startswith("#")][:URLS_MAX]
         if not urls:

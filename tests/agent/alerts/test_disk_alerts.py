@@ -12,7 +12,7 @@ from agent.alerts.collect.detail_lines import largest_lines
 from agent.chain.admin.admin_state import Acked, AdminState
 from agent.core.lists.disks import DU, WANTED_BY_FSTAB, ListedDisk, disk_problems
 from agent.host.disks.file_systems import is_ignored
-from agent.process.host_text import host_text
+from discovery.text import os_text
 from tests.agent.alerts.one_sender import Mesh, about, rule
 
 
@@ -146,7 +146,7 @@ def test_largest_folders_and_a_deleted_file_are_named() -> None:
 
 def test_line_that_ignores_a_dataset_works_for_a_name_that_is_not_utf_8() -> None:
     name = os.fsdecode(b'/tank/b\xe4r "1"')
-    row = ListedDisk(mount=host_text(name), device="tank/a", fstype="zfs", state="full", node="n2")
+    row = ListedDisk(mount=os_text(name), device="tank/a", fstype="zfs", state="full", node="n2")
     line = (
         next(disk_problems(row))
         .details[-1]

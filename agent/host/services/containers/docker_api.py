@@ -15,7 +15,7 @@ from urllib.parse import quote, urlencode
 from agent.host.log_query import ALL_LINES
 from agent.host.services.containers.container_state import error_cause
 from agent.host.services.containers.engine_sockets import access_denied_message, status_hint
-from agent.process.host_text import host_json
+from agent.process.host_json import host_json
 from agent.process.http_client import HttpExchange, InvalidRequest, NotHttp, Truncated
 from discovery.errors import Refused, Unreachable
 

@@ -18,7 +18,7 @@ from agent.mesh.network.probe.certificates import Lifetime
 from agent.mesh.network.probe.connection import Connection, connect, try_addresses
 from agent.mesh.network.probe.failure import ProbeFailed, Untrusted
 from agent.mesh.network.probe.name_lookup import look_up
-from agent.process.event_log import without_controls
+from discovery.text import clean
 
 logger = logging.getLogger(__name__)
 
@@ -137,7 +137,7 @@ class Probe:
         if first_to_expire is not None and result == "open":
             details.append(_validity_text(first_to_expire))
         details += self.address_errors
-        text = without_controls("; ".join(filter(None, details)))
+        text = clean("; ".join(filter(None, details)))
 
         return ProbeResult(
             result=result,
@@ -148,7 +148,7 @@ class Probe:
             status=self.http_status,
             no_connection=result in ("refused", "timeout", "unreachable") and not self._has_connected,
             cert_expires_at_ms=first_to_expire.ends_at_ms if first_to_expire else None,
-            cert_name=without_controls(first_to_expire.name) if first_to_expire else "",
+            cert_name=clean(first_to_expire.name) if first_to_expire else "",
             cert_expiring_at_ms=min((each.expiring_at_ms for each in self._lifetimes), default=None),
         )
 

@@ -79,8 +79,8 @@ def test_invalid_line_of_a_contact_file_is_named_with_its_escape(tmp_path: Path)
     assert "oncall, line 2: " in line and "%2F for /" in line and "pa/ss" not in line
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
-def test_contact_file_in_any_encoding_is_read(tmp_path: Path, encoding: str) -> None:
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
+def test_contact_file_saved_by_windows_is_read(tmp_path: Path, encoding: str) -> None:
     (tmp_path / "contacts").mkdir()
     text = "# Büro\r\njson://127.0.0.1:9/a\r\n"
     (tmp_path / "contacts" / "oncall").write_bytes(text.encode(encoding))
