@@ -45,6 +45,7 @@ from agent.spec.check_rules import good_statuses
 from agent.spec.spec_file import CheckSpec
 from discovery.error_log import log_and_ignore
 from discovery.errors import Refused
+from discovery.time_units import DAY_S
 
 logger = logging.getLogger(__name__)
 
@@ -54,7 +55,7 @@ FILES_MAX = 10_000
 RETRY_S = 10.0
 NO_REPORT = (errno.ENOENT, errno.ELOOP, errno.ENXIO, errno.EACCES)
 """Errors from opening a spool file that mean "skip it": the file is gone, a symlink, a socket, or another user's."""
-UNKNOWN_KEPT_S = 86_400
+UNKNOWN_KEPT_S = DAY_S
 """Retention of a report for an unknown heartbeat. An agent that was offline may not have the newest spec yet."""
 
 

@@ -12,8 +12,9 @@ from agent.checks.probers import Host
 from agent.checks.reports import FailedRun
 from agent.core.lists.checks import LastFailure, ListedCheck, PingHost
 from agent.spec.spec_file import CheckSpec
+from discovery.time_units import HOUR_MS
 
-FAILURE_SHOWN_MS = 12 * 3_600_000
+FAILURE_SHOWN_MS = 12 * HOUR_MS
 
 
 def recent_failure(aggregator: Aggregator, check: CheckSpec, now: Now) -> tuple[Host, FailedRun] | None:

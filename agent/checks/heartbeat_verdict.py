@@ -12,14 +12,15 @@ from agent.process.home.host_home import GROUP
 from agent.spec.check_rules import grace_ms, period_ms
 from agent.spec.schedule import check_timezone, local_text, next_time
 from agent.spec.spec_file import CheckSpec
+from discovery.time_units import HOUR_MS, MINUTE_MS
 from discovery.wording import counted, some_names
 
-ZONE_OFFSETS_MS = range(-12 * 3_600_000, 14 * 3_600_000 + 1, 1_800_000)
+ZONE_OFFSETS_MS = range(-12 * HOUR_MS, 14 * HOUR_MS + 1, 30 * MINUTE_MS)
 """The UTC offsets of the world's time zones, in steps of half an hour."""
 NEVER_MS = 2**53
 REASONS_MAX = 3
 EARLY_MIN_MS = 5_000
-EARLY_MAX_MS = 60_000
+EARLY_MAX_MS = MINUTE_MS
 """Bounds of the time by which a run may precede its schedule, because the job's clock is ahead."""
 WORST_FIRST = (DOWN, UNKNOWN, PENDING, UP)
 NEVER_REPORTED = "no run was ever reported"

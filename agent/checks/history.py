@@ -25,9 +25,9 @@ from agent.core.lists.checks import (
     StateChange,
     uptime_of,
 )
+from discovery.time_units import DAY_MS, MINUTE_MS
 
-HALF_HOUR_MS = 1_800_000
-DAY_MS = 86_400_000
+HALF_HOUR_MS = 30 * MINUTE_MS
 HALF_HOURS = 48
 DAYS = 30
 RECENT = 24

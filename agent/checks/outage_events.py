@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from agent.checks.history import History
 from agent.core.lists.checks import DISABLED, DOWN, UP
+from discovery.time_units import HOUR_S
 from discovery.token_bucket import TokenBucket
 from discovery.wording import some_names
 
@@ -20,7 +21,7 @@ CHECK_RECOVERED = "check.recovered"
 FAILOVER_S = 60.0
 """Time for which the other aggregators keep a change, because the reporter may have died unnoticed."""
 CHECK_BURST = 3
-CHECK_PER_S = 1 / 3600
+CHECK_PER_S = 1 / HOUR_S
 """Rate limit for the outages of one check."""
 MESH_BURST = 10
 MESH_PER_S = 1 / 300

@@ -13,12 +13,13 @@ import msgspec
 
 from agent.checks.reports import UnixMs
 from agent.core.lists.checks import DOWN, UP, StateChange
+from discovery.time_units import MINUTE_MS
 
 PERIODS_MAX = 8
 MINORITY_CHANGES_MAX = 60
 ADJACENT_MS = 10_000
 """Largest gap between two periods that are stored as one. Covers an aggregator's wait for reports."""
-LAG_MS = 60_000
+LAG_MS = MINUTE_MS
 """Time by which a period that continues may seem to have ended, because of delays and differences between clocks."""
 
 

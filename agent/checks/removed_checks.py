@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from agent.checks.history import DAY_MS, DAYS, History
+from agent.checks.history import DAYS, History
+from discovery.time_units import DAY_MS
 
 REMOVED_MAX = 1000
 

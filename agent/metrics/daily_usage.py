@@ -14,11 +14,11 @@ from agent.rpc.load_history import LoadHistory
 from agent.views.graph import read_shares
 from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError
+from discovery.time_units import DAY_MS
 
 logger = logging.getLogger(__name__)
 
 
-DAY_MS = 86_400_000
 STEPS = 96
 HOSTS_MAX = 50
 CACHE_S = 300.0

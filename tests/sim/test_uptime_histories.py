@@ -11,9 +11,9 @@ from msgspec.structs import replace
 from agent.checks.outage_events import CHECK_BURST, MESH_BURST
 from agent.checks.own_commands import Outcome
 from agent.checks.reports import Runs
-from agent.core.lists.checks import DAY_MS
 from agent.core.lists.listing import Query
 from agent.spec.spec_file import CheckSpec
+from discovery.time_units import DAY_MS
 from tests.sim.checks.world import World
 from tests.sim.test_check_histories import CALM_S, HOME, SITES, check, down_from_two, started
 from tui.model.alerting.uptime_report import uptime_report

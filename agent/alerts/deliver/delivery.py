@@ -30,6 +30,7 @@ from agent.core.lists.alerts import Upcoming
 from agent.core.lists.problem import DEAD, MESH_LOST
 from agent.spec.alert_rules import AlertRule, reminder_ms
 from discovery.backoff import Backoff
+from discovery.time_units import DAY_S
 
 logger = logging.getLogger(__name__)
 
@@ -47,7 +48,7 @@ LATE_MS = 5_000
 REPORT_EVERY_S = 300.0
 PARTIAL_RETRY_FIRST_S = 5.0
 PARTIAL_RETRY_MAX_S = 300.0
-PARTIAL_RETRY_FOR_S = 24 * 3600.0
+PARTIAL_RETRY_FOR_S = DAY_S
 """Time after which a partly delivered message is no longer retried for its remaining recipients."""
 REJECTED = frozenset({400, 413, 422})
 """HTTP statuses that may reject only one message's content, so other messages are still worth trying."""

@@ -39,6 +39,7 @@ from agent.views.node_row import NodeRow
 from agent.views.registry import VIEWS, LocatorError, check_first_word, check_values, parse_locator
 from agent.views.row_filter import comparison_value, compile_filter
 from discovery.lifecycle import CauseCode
+from discovery.time_units import HOUR_MS
 from discovery.wording import some_names
 
 STATE_COLUMNS = frozenset(
@@ -76,7 +77,7 @@ SHARE_MARGIN = 5.0
 """Hysteresis for percentages: the points by which a metric must clear its threshold to resolve an alert."""
 LOAD_MARGIN = 0.1
 """Hysteresis for load metrics that aren't percentages, as a fraction of the threshold."""
-EVENT_MAX_AGE_MS = 12 * 3_600_000
+EVENT_MAX_AGE_MS = 12 * HOUR_MS
 """Age up to which an event causes an alert. Alerts are remembered for longer, so that none is sent twice."""
 FLEET_RANK = 0
 DEFAULT_RANK = 1

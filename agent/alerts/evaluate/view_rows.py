@@ -16,8 +16,9 @@ from agent.core.lists.problem import Problem
 from agent.host.services.service import CRASH_SHOWN_MS
 from agent.views.meshes import MeshRow
 from agent.views.node_row import NodeRow
+from discovery.time_units import DAY_S
 
-NEAR_THRESHOLD_S = 24 * 3600.0
+NEAR_THRESHOLD_S = DAY_S
 """Time after which an alert resolves even though its metric is still within the hysteresis margin."""
 FIRST_CHECKS_S = 30.0
 """Time that an agent needs after its start to find again that a service is unhealthy or in a crash loop."""

@@ -26,6 +26,7 @@ from agent.core.lists.problem import (
     failing_daemon_key,
     host_down_key,
 )
+from discovery.time_units import DAY_MS
 
 logger = logging.getLogger(__name__)
 
@@ -37,11 +38,11 @@ RECEIVERS_MAX = 1_024
 """Maximum number of receivers whose delivery state an alert records."""
 LISTED_MAX = 64
 """Maximum length of the short lists in an alert record."""
-CLOSED_KEPT_MS = 24 * 3600 * 1000
+CLOSED_KEPT_MS = DAY_MS
 """Milliseconds for which a closed alert is listed."""
 FUTURE_MS = 120_000
 """A timestamp further than this in the future is assumed to come from a wrong clock."""
-POSITIONS_KEPT_MS = 8 * 24 * 3600 * 1000
+POSITIONS_KEPT_MS = 8 * DAY_MS
 """How long a pruned alert's log position is remembered, so that old records can't revive the alert.
 
 Longer than the log's own retention.

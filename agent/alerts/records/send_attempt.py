@@ -10,9 +10,10 @@ from urllib.parse import unquote
 import msgspec
 
 from discovery.text import clean
+from discovery.time_units import DAY_S
 
 REASON_CHARS_MAX = 200
-RETRY_AFTER_MAX_S = 24 * 3600.0
+RETRY_AFTER_MAX_S = DAY_S
 BUSY_STATUSES = (429, 503)
 TRANSIENT_STATUSES = (408, 429)
 """HTTP 4xx statuses that are worth retrying."""

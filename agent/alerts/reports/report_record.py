@@ -18,17 +18,17 @@ from agent.alerts.deliver.messages import alert_title
 from agent.alerts.records.alert_record import FUTURE_MS, Alert, ShortText, UnixMs
 from agent.core.lists.problem import REPORT
 from agent.spec.schedule import last_time
+from discovery.time_units import DAY_MS, HOUR_MS, WEEK_MS
 
 logger = logging.getLogger(__name__)
 
 RECORD_KIND = "report"
-DAY_MS = 24 * 3_600_000
 LATE_MS = DAY_MS
 """Delay after which a report is dropped."""
-FIRST_SPAN_MS = 7 * DAY_MS
+FIRST_SPAN_MS = WEEK_MS
 CARRY_MS = 3 * DAY_MS
 """Age at which the alert counts for the next report are written again, because records are retained for only a week."""
-OVERLAP_MS = 3_600_000
+OVERLAP_MS = HOUR_MS
 """Overlap between consecutive reports, which catches alerts that were stored just after the previous report."""
 TITLES_MAX = 100
 COUNTED_MAX = 2_000

@@ -32,13 +32,14 @@ from agent.core.ops.secret_args import ReportTimes
 from agent.process.event_log import wall_ms
 from discovery.backoff import Backoff
 from discovery.errors import Refused
+from discovery.time_units import HOUR_S
 
 logger = logging.getLogger(__name__)
 
 
 RETRY_BACKOFF_S = Backoff(2.0, 300.0)
 DOUBT_AGAIN_S = 5.0
-CARRY_EVERY_S = 3600.0
+CARRY_EVERY_S = HOUR_S
 """Interval for checking whether the stored alert counts must be rewritten before they expire."""
 COMMIT_WAIT_S = 2.0
 

@@ -21,10 +21,11 @@ from agent.rpc.lists import Lists
 from agent.views.fleet import Fleet
 from agent.views.status import STATUS_LISTS, MeshLists
 from discovery.errors import QuarterdeckError
+from discovery.time_units import HOUR_MS, MINUTE_MS
 
-CLOCKS_APART_MS = 60_000
+CLOCKS_APART_MS = MINUTE_MS
 """Difference at which two clocks count as disagreeing. A host detects its own skew at half of this value."""
-DOUBT_MS = 3_600_000
+DOUBT_MS = HOUR_MS
 """Longest time for which a report is postponed because of a suspected partition or wrong clock."""
 
 

@@ -27,21 +27,22 @@ from agent.alerts.track.tracker import AlertTracker
 from agent.core.lists.alerts import WARNING, Upcoming
 from agent.core.lists.problem import DEAD, MESH_LOST, PAUSED
 from agent.spec.alert_rules import reminder_ms
+from discovery.time_units import DAY_MS, HOUR_MS, WEEK_MS
 
 logger = logging.getLogger(__name__)
 
 
 RESTART_KNOWN_MS = 12_000
 """Time needed after a node's return to learn whether its agent restarted or was only unreachable."""
-REWRITE_AFTER_MS = 24 * 3600 * 1000
+REWRITE_AFTER_MS = DAY_MS
 """Age at which an open alert's record is written again, because records are retained for only a week."""
-GIVE_UP_MS = 7 * 24 * 3600 * 1000
+GIVE_UP_MS = WEEK_MS
 """Time after an alert resolves at which its undelivered notifications are dropped."""
 GROUP_WAIT_MS = 15_000
 """Time that a notification waits for related alerts to share its message: ten seconds plus one poll."""
 REMOVED_RULE_MS = 600_000
 """Time allowed for sending the resolved notifications of a rule that was removed from the spec."""
-REMOVED_RULE_DEFERRED_MS = 25 * 3600 * 1000
+REMOVED_RULE_DEFERRED_MS = 25 * HOUR_MS
 """Replaces REMOVED_RULE_MS if a notification waits for a route's hours."""
 
 

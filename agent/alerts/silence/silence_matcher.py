@@ -14,10 +14,11 @@ from agent.spec.alert_rules import with_view
 from agent.views.locator import FindHost, Locator, Predicate, parse
 from agent.views.registry import VIEWS, LocatorError, parse_locator
 from agent.views.row_filter import compile_filter
+from discovery.time_units import DAY_MS
 
 logger = logging.getLogger(__name__)
 
-CLOCK_BACK_MS = 24 * 3_600_000
+CLOCK_BACK_MS = DAY_MS
 
 
 class SearchWords(NamedTuple):

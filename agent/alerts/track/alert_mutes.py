@@ -21,8 +21,9 @@ from agent.alerts.silence.windows import OpenWindow
 from agent.alerts.track.timers import AlertTimers
 from agent.core.lists.problem import CUT_OFF, DAEMON, DEAD, Problem, host_down_key
 from agent.views.node_row import NodeRow
+from discovery.time_units import HOUR_MS
 
-EVENT_HELD_MS = 167 * 3_600_000
+EVENT_HELD_MS = 167 * HOUR_MS
 """Longest time for which maintenance windows delay an event. Undelivered notifications are dropped after a week."""
 
 

@@ -21,11 +21,12 @@ from agent.alerts.records.moment import Now
 from agent.alerts.track.tracker import AlertTracker
 from agent.core.lists.problem import CUT_OFF, DEAD
 from agent.spec.alert_rules import AlertRule, for_ms
+from discovery.time_units import MINUTE_MS
 from discovery.token_bucket import TokenBucket
 
 logger = logging.getLogger(__name__)
 
-SHORT_FOR_MS = 60_000
+SHORT_FOR_MS = MINUTE_MS
 """Timers up to this length start again after a restart, because resuming them would gain almost no time."""
 DETECTION_S = 60.0
 """Time that a restarted agent may need to detect a problem again."""

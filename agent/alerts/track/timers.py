@@ -15,6 +15,7 @@ import msgspec
 from agent.alerts.records.alert_record import STATE_CHARS, Alert, AlertKey, KnownAlerts
 from agent.alerts.records.moment import NEVER, Now
 from agent.core.lists.problem import Problem
+from discovery.time_units import HOUR_MS, MINUTE_MS
 from discovery.wording import span_text
 
 logger = logging.getLogger(__name__)
@@ -22,12 +23,12 @@ logger = logging.getLogger(__name__)
 
 FIRING_MAX = 2_000
 """Number of alerts that can fire at once. Further matches wait."""
-FLAPPING_RATES = ((6, 60_000), (12, 3_600_000))
+FLAPPING_RATES = ((6, MINUTE_MS), (12, HOUR_MS))
 """(firings, window in ms) thresholds at which an alert is flapping, and resolves only after FLAP_DELAY_S."""
 FLAP_DELAY_S = 300.0
 UNSTEADY = (3, 600_000)
 """(firings, window in ms) threshold at which resolving is delayed by twice the longest gap between the firings."""
-EVENTS_APART_MS = 3_600_000
+EVENTS_APART_MS = HOUR_MS
 """Time after a one-time event during which repetitions of the event don't notify."""
 SAME_EVENT_MS = 20_000
 """Milliseconds by which the times of one event may differ, between readings and between nodes."""

@@ -27,6 +27,7 @@ from agent.core.ops.check_kinds import CHECK_KINDS
 from agent.core.ops.endpoint import parse_check_url
 from agent.core.safe_text import shorten
 from discovery.errors import QuarterdeckError
+from discovery.time_units import DAY_MS, HOUR_MS
 from discovery.wording import counted, some_names, span_text
 
 STATES = ("down", "partial", "unknown", "warning", "pending", "up", "disabled")
@@ -59,7 +60,6 @@ EXPIRING = "expiring"
 LAG_PERIODS = 3
 """Number of probe intervals that a check may need to show a change: an outage takes two failed probes, and a new
 certificate three probes."""
-DAY_MS = 86_400_000
 RETENTION_DAYS = 400
 """Number of completed days for which a check's daily summaries are kept."""
 _RANKS = {DOWN: Rank.FAILING, PARTIAL: Rank.WARNING, WARNING: Rank.WARNING}
@@ -286,7 +286,7 @@ def validity(check: ListedCheck) -> str:
     """Returns `expires in …` or `has expired on …` for a check's certificate."""
     left_ms = check.cert_left_ms or 0
     expiry_date = formatting.date(check.cert_expires_at_ms)[:16]
-    for unit_ms in (DAY_MS, 3_600_000):  # rounded down, as in the column
+    for unit_ms in (DAY_MS, HOUR_MS):  # rounded down, as in the column
         if left_ms >= 2 * unit_ms:
             left_ms -= left_ms % unit_ms
     return (

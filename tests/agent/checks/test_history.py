@@ -12,7 +12,8 @@ import pytest
 from agent.checks import day_archive
 from agent.checks.check_files import ARCHIVE, RECENT, WHOLE, CheckFiles
 from agent.checks.check_node import Stored
-from agent.checks.history import CHANGES_MAX, DAY_MS, HALF_HOUR_MS, History
+from agent.checks.history import CHANGES_MAX, HALF_HOUR_MS, History
+from discovery.time_units import DAY_MS
 
 START_MS = 20_000 * DAY_MS
 

@@ -6,8 +6,10 @@ import ipaddress
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
+from discovery.time_units import DAY_MS
+
 NAME_CHARS = 48
-EXPIRING_MAX_MS = 14 * 86_400_000
+EXPIRING_MAX_MS = 14 * DAY_MS
 EXPIRING_SHARE = 6
 """A certificate is about to expire in the last sixth of its lifetime: ACME clients renew when a third is left."""
 

@@ -19,6 +19,7 @@ from agent.mesh.network.probe.connection import Connection, connect, try_address
 from agent.mesh.network.probe.failure import ProbeFailed, Untrusted
 from agent.mesh.network.probe.name_lookup import look_up
 from discovery.text import clean
+from discovery.time_units import HOUR_S
 
 logger = logging.getLogger(__name__)
 
@@ -161,7 +162,7 @@ async def probe_connection(probe: Probe) -> str:
 
 
 def _validity_text(certificate: Lifetime) -> str:
-    hours = (certificate.ends_at_ms / 1000 - time.time()) / 3600
+    hours = (certificate.ends_at_ms / 1000 - time.time()) / HOUR_S
     if hours < 0:
         return f"{certificate.name or 'the certificate'} has expired"
     # Rounded down, as in the column CERT.

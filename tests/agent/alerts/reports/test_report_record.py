@@ -13,7 +13,6 @@ import pytest
 from agent.alerts.records.alert_record import FUTURE_MS, Alert
 from agent.alerts.reports.report_record import (
     COUNTED_MAX,
-    DAY_MS,
     OVERLAP_MS,
     TITLES_MAX,
     KnownReports,
@@ -22,6 +21,7 @@ from agent.alerts.reports.report_record import (
     due_time,
     with_alerts,
 )
+from discovery.time_units import DAY_MS
 
 
 def at(text: str) -> int:
