@@ -161,7 +161,7 @@ class ContactMethods:
         raise Refused("unknown", f"{prefix}mesh {self._context.mesh} has {available}")
 
     async def own_test(self, link: Link, request: OwnContactTestRequest) -> ContactTestResponse:
-        return await self._test_here(request.get("names", []))
+        return await self._test_here(request["names"])
 
     async def _test_here(self, names: Sequence[str]) -> ContactTestResponse:
         from agent.alerts.deliver.notifiers import contact_test, send  # late: only a node that sends needs it

@@ -26,9 +26,9 @@ class AlertTestResponse(TypedDict):
     """The node that sent the test."""
     failed: dict[str, str]
     """The reason of each failure, by receiver."""
-    sent: NotRequired[list[str]]
+    sent: list[str]
     """The contacts, URLs and program that the test was sent to, successfully or not."""
-    skipped: NotRequired[dict[str, str]]
+    skipped: dict[str, str]
     """The reason why the routes leave a contact out, by contact."""
     code: NotRequired[str]
     """The sender's restriction, if that forbids the rule's `run`."""
@@ -71,7 +71,7 @@ class ContactTestRequest(TypedDict):
 
 
 class OwnContactTestRequest(TypedDict):
-    names: NotRequired[list[str]]
+    names: list[str]
 
 
 class ContactTestResult(TypedDict):
