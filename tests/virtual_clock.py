@@ -222,7 +222,7 @@ def virtual_clock(wall_s: float | None = None) -> Iterator[VirtualClock]:
 @contextlib.contextmanager
 def no_background_processes(clock: VirtualClock) -> Iterator[None]:
     """Stops the clock during each `subprocess.run`, and fails the test if the block starts a process in another way."""
-    from agent.process.nursery import Nursery  # after `install`
+    from tests.fleet.fork_server import ForkServer  # after `install`
 
     real_run = subprocess.run
     refused = []
@@ -248,7 +248,7 @@ def no_background_processes(clock: VirtualClock) -> Iterator[None]:
         patches.setattr(subprocess, "time", SimpleNamespace(sleep=_real_sleep))
         for owner, name in (
             (subprocess.Popen, "_execute_child"),
-            (Nursery, "start"),
+            (ForkServer, "start"),
             (os, "fork"),
             (os, "forkpty"),
             (os, "posix_spawn"),

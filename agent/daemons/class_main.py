@@ -11,9 +11,8 @@ import os
 import sys
 import time
 import traceback
-from collections.abc import Callable, Iterable, Iterator
-from pathlib import Path
-from pkgutil import resolve_name
+from collections.abc import Callable, Iterable
+from importlib.metadata import entry_points
 from typing import Any
 
 import msgspec
@@ -64,14 +63,13 @@ def load_class(entry_point: str) -> tuple[Callable[[], Any], CodeFiles]:
     The files exclude the standard library and the SDK's dependencies, which `qd update` covers. Raises
     EntryPointMissing, or any exception of the import.
     """
-    target = next(_entry_point_targets(entry_point), None)
-    if target is None:
+    entry = next(iter(entry_points(group=ENTRY_POINT_GROUP, name=entry_point)), None)
+    if entry is None:
         raise EntryPointMissing(f"not found in {ENTRY_POINT_GROUP}; install its package")
-    module = target.partition(":")[0].strip()
     # This program has already imported Quarterdeck's packages of these names.
-    if module in ("agent", "discovery"):
+    if entry.module in ("agent", "discovery"):
         raise EntryPointMissing(
-            f"its module {module} has the name of a package of Quarterdeck; rename the module"
+            f"its module {entry.module} has the name of a package of Quarterdeck; rename the module"
         )
 
     loaded = set(sys.modules)
@@ -81,38 +79,11 @@ def load_class(entry_point: str) -> tuple[Callable[[], Any], CodeFiles]:
     previous_setting = sys.dont_write_bytecode
     sys.dont_write_bytecode = True
     try:
-        daemon_class = resolve_name(target)
+        daemon_class = entry.load()
     finally:
         sys.dont_write_bytecode = previous_setting
     new_modules = [name for name in set(sys.modules) - loaded if name.partition(".")[0] not in packages]
     return daemon_class, CodeFiles(new_modules, began_ns)
-
-
-def _entry_point_targets(entry_point: str) -> Iterator[str]:
-    """Yields the `module:class` target of each installed entry point with this name.
-
-    Parses entry_points.txt directly, because `importlib.metadata` costs 2 MB of memory. That module is only the
-    fallback for packages that aren't folders, such as zip files.
-    """
-    for folder in sys.path:
-        for path in sorted(Path(folder or ".").glob("*.*-info/entry_points.txt")):
-            try:
-                lines = path.read_text(encoding="utf-8", errors="replace").splitlines()
-            except OSError:
-                continue
-            section = ""
-            for line in lines:
-                name, equals, target = map(str.strip, line.partition("="))
-                if name.startswith("["):
-                    section = name
-                elif equals and (section, name) == (f"[{ENTRY_POINT_GROUP}]", entry_point):
-                    without_extras = target.partition("[")[0]
-                    yield without_extras.strip()
-
-    import importlib.metadata
-
-    for entry in importlib.metadata.entry_points(group=ENTRY_POINT_GROUP, name=entry_point):
-        yield f"{entry.module}:{entry.attr}"
 
 
 def _file_stamp(path: str) -> tuple[int, int, int] | None:

@@ -125,17 +125,14 @@ def run(settings: Settings, home: Home) -> int:
     gc.disable()
     import asyncio
 
-    from agent.process import build_id, heap, unused_modules
+    from agent.process import build_id, heap
 
     heap.use_one_heap()
-    unused_modules.replace_with_placeholders()
     build_id.running_build()
     from agent.node.node import Node
 
     if settings.machine is not None:
         settings = _replace_machine(settings.machine, settings, home)
-    heap.drop_annotations()
-    heap.clear_import_caches()
     gc.collect()  # frozen garbage would never be freed
     gc.freeze()
     gc.set_threshold(*GC_THRESHOLDS)  # `qd agent` starts with the higher threshold of a short command

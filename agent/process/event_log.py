@@ -21,7 +21,6 @@ import msgspec
 
 from agent.process.event import Event as Event
 from agent.process.event import blank_event
-from agent.process.event_ring import EventRing
 from agent.process.host_text import host_text
 
 RING_EVENTS = 4096
@@ -91,7 +90,7 @@ class EventLog:
         self._form = form
         self._writer = writer
         self._mask = mask
-        self._ring = EventRing(ring)
+        self._ring = deque[Event](maxlen=ring)
         self._subscribers: list[Subscription] = []
         self.total = 0
         """Count of all events since the start."""
@@ -102,7 +101,7 @@ class EventLog:
         Pass `from_` for the key `from`. `node`, `id` and `mesh` default to this node's values.
         """
         event = self._build_event(kind, fields)
-        self._ring.add([event])
+        self._ring.append(event)
         self.total += 1
         for subscriber in self._subscribers:
             subscriber.offer(event)
@@ -125,11 +124,12 @@ class EventLog:
 
     def restore(self, events: list[Event]) -> None:
         """Inserts the previous process's events before the current events, without notifying subscribers."""
-        self._ring.add_earlier(events)
+        self._ring = deque([*events, *self._ring], self._ring.maxlen)
 
     def recent(self, limit: int | None = None) -> Iterator[Event]:
         """Yields the last `limit` events, or all stored events if `limit` is None, oldest first."""
-        return self._ring.last(limit)
+        start = 0 if limit is None else max(0, len(self._ring) - limit)
+        return iter(list(islice(self._ring, start, None)))  # a copy, because the caller may emit events
 
     def about(
         self, node_id: str, limit: int, only: tuple[str, ...] = ("",), exclude: tuple[str, ...] = ()
@@ -140,8 +140,10 @@ class EventLog:
         """
         matching = (
             event
-            for event in self._ring.about(node_id)
-            if event["kind"].startswith(only) and not event["kind"].startswith(exclude)
+            for event in reversed(self._ring)
+            if event["id"] == node_id
+            and event["kind"].startswith(only)
+            and not event["kind"].startswith(exclude)
         )
         return list(islice(matching, max(0, limit)))[::-1]
 

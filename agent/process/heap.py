@@ -6,18 +6,13 @@ import contextlib
 import ctypes
 import gc
 import os
-import re
 import time
-import typing
 from pathlib import Path
-from types import FunctionType
 
 GROWTH_BYTES = 1 << 20
 """Memory growth that triggers a full garbage collection, which takes tens of milliseconds."""
 COLLECT_EVERY_S = 3600.0
 """Maximum time between full garbage collections. Even a little garbage pins many pages, as it is scattered."""
-ANNOTATED_PACKAGES = ("agent.", "discovery.", "asyncssh.", "click.", "cryptography.", "h11.")
-"""Large packages whose functions' type annotations are never read in an agent."""
 _M_ARENA_MAX = -8
 _MADV_NOHUGEPAGE = 15
 
@@ -29,21 +24,6 @@ def use_one_heap() -> None:
     """Makes all threads share one malloc arena, because `trim` can't release the end of a per-thread arena."""
     with contextlib.suppress(AttributeError):
         ctypes.CDLL(None).mallopt(_M_ARENA_MAX, 1)
-
-
-def drop_annotations() -> None:
-    """Frees the type annotations of the loaded functions, which take a megabyte. Classes keep those of their fields."""
-    for each in gc.get_objects():
-        if type(each) is FunctionType and str(each.__module__).startswith(ANNOTATED_PACKAGES):
-            del each.__annotations__
-
-
-def clear_import_caches() -> None:
-    """Frees the patterns and generic types that only Python's caches still hold. Call it after `drop_annotations`."""
-    re.purge()
-    # `typing` has no public function for its caches. A Python without this list only keeps a little more memory.
-    for clear_cache in getattr(typing, "_cleanups", ()):
-        clear_cache()
 
 
 def avoid_huge_pages() -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import deque
 
 import msgspec
 
@@ -24,7 +25,6 @@ from agent.core.unanswered import Unanswered
 from agent.mesh.federation.fanout import Fanout
 from agent.process.event import blank_event
 from agent.process.event_log import Event, wall_ms
-from agent.process.event_ring import EventRing
 from discovery.identity import id_text
 from discovery.links import Link
 from discovery.member import Member
@@ -52,7 +52,7 @@ class EventCollector:
     def __init__(self, context: NodeContext, fanout: Fanout) -> None:
         self._context = context
         self._fanout = fanout
-        self._events = EventRing(EVENTS_MAX)
+        self._events = deque[Event](maxlen=EVENTS_MAX)
         self._total = 0
         self._cursors: dict[int, EventCursor] = {}
         """The cursor up to which each node's events have been fetched, by node id."""
@@ -79,7 +79,7 @@ class EventCollector:
         missing = (await asyncio.shield(self._collect_task)).fields()
         after = request.get("after")
         count = self._total - after if after is not None and 0 <= after <= self._total else EVENTS_MAX
-        events = list(self._events.last(min(count, EVENTS_PER_FRAME)))
+        events = list(self._events)[-min(count, EVENTS_PER_FRAME) :] if count else []
         return {"events": events, "next": self._total, **missing, "answered_by": self._context.name}
 
     async def _collect(self) -> Unanswered:
@@ -98,7 +98,7 @@ class EventCollector:
             event for member, response in responses.received for event in self._new_events(member, response)
         ]
         new_events.sort(key=lambda event: event["at_ms"])
-        self._events.add(new_events)
+        self._events.extend(new_events)
         self._total += len(new_events)
         return responses.missing
 
@@ -128,7 +128,7 @@ class EventCollector:
         ]
         # A cursor begins with the agent's start time. A restarted agent sends some events again.
         if previous is None or previous[0] != cursor[0]:
-            buffered = set(map(_identity, self._events.about(sender_id)))
+            buffered = {_identity(event) for event in self._events if event["id"] == sender_id}
             events = [event for event in events if _identity(event) not in buffered]
         return _clamp_times(events, wall_ms())
 

@@ -24,9 +24,9 @@ from typing import Any
 
 from agent.mesh.admission.bootstrap import create_mesh
 from agent.process.home import Home, RunEntry
-from agent.process.nursery import ForkedProcess
 from discovery.errors import Unreachable
 from tests.fleet import loop_writes, preloaded
+from tests.fleet.fork_server import ForkedProcess
 from tests.fleet.stand_in_apt import NO_SOURCES
 from tests.waiting import DEFAULT_WAIT_S, wait_until
 from tui.client.client import Client

@@ -25,8 +25,8 @@ from pathlib import Path
 
 import msgspec
 
-from agent.process.nursery import ForkedProcess, Nursery, serve
 from tests.fleet import loop_writes
+from tests.fleet.fork_server import ForkedProcess, ForkServer, serve
 
 ROOT = Path(__file__).resolve().parents[2]
 PROGRAMS = [str(Path(sys.executable).with_name(name)) for name in ("qd", "qd-agent")]
@@ -83,7 +83,7 @@ def can_fork(argv: Sequence[str], env: Mapping[str, str]) -> bool:
 def start(argv: Sequence[str], env: Mapping[str, str], out: int, err: int) -> ForkedProcess:
     """Starts the command as a fork, with an empty stdin."""
     with Path(os.devnull).open() as nothing:
-        return _nursery().start(argv, env, stdin=nothing.fileno(), stdout=out, stderr=err)
+        return _fork_server().start(argv, env, stdin=nothing.fileno(), stdout=out, stderr=err)
 
 
 def run(argv: list[str], env: Mapping[str, str], timeout_s: float) -> subprocess.CompletedProcess[str]:
@@ -107,12 +107,12 @@ def run(argv: list[str], env: Mapping[str, str], timeout_s: float) -> subprocess
 
 
 @functools.cache
-def _nursery() -> Nursery:
+def _fork_server() -> ForkServer:
     """Returns the process that forks, one for each process of tests."""
     env = {**os.environ, "PYTHONPATH": str(ROOT)}
     if "PRELOADED_COVERAGE_CONFIG" in env:  # see tests/conftest.py
         env["COVERAGE_PROCESS_CONFIG"] = env["PRELOADED_COVERAGE_CONFIG"]
-    return Nursery([sys.executable, "-m", "tests.fleet.preloaded"], env, folder=ROOT)
+    return ForkServer([sys.executable, "-m", "tests.fleet.preloaded"], env, folder=ROOT)
 
 
 def _run_program(argv: list[str]) -> object:

@@ -262,8 +262,8 @@ UNMASKED_MODULES = {
     "agent/patches/manager.py": "runs in a process without secrets; `package_state` masks its errors",
     "agent/process/home/hanging.py": "starts an agent",
     "agent/process/home/spawn.py": "starts an agent",
-    "agent/process/nursery.py": "starts agents",
     "agent/process/run_program.py": "returns output to the modules that this test checks",
+    "agent/process/system/interfaces.py": "parses addresses",
 }
 """Modules that run a program and don't mask, each with the reason."""
 RUNS_PROGRAM = re.compile(

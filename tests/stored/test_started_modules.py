@@ -9,9 +9,7 @@ from __future__ import annotations
 import functools
 import json
 import os
-import signal
 import socket
-import struct
 import subprocess
 import sys
 from collections.abc import Callable
@@ -170,33 +168,6 @@ def read(env: dict[str, str], function: str, request: object, *priority: str, st
 def test_agent_cli_passes_the_self_check_before_an_update(env: dict[str, str], tmp_path: Path) -> None:
     Fleet(tmp_path).init()
     run(argv("agent.cli", *AGENT_FLAGS, "--no-mdns", "--self-check"), env)
-
-
-@pytest.mark.fleet
-def test_nursery_forks_an_agent_and_reports_its_pid_and_its_end(env: dict[str, str], tmp_path: Path) -> None:
-    Fleet(tmp_path).init()
-    ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    words = argv("agent.process.nursery", str(theirs.fileno()), " " * 4096)
-    request = json.dumps([argv("agent.cli", *AGENT_FLAGS, "--no-mdns", "--log", "json"), env, "/"]).encode()
-    log = tmp_path / "log"
-    status_read, status_write = os.pipe()
-    with (
-        subprocess.Popen(words, env=env, cwd="/", pass_fds=[theirs.fileno()]) as nursery,
-        ours,
-        os.fdopen(status_read, "rb") as statuses,
-        Path(os.devnull).open("r+b") as null,
-        log.open("wb") as errors,
-    ):
-        theirs.close()
-        socket.send_fds(ours, [request], [null.fileno(), null.fileno(), errors.fileno(), status_write])
-        os.close(status_write)
-        [pid] = struct.unpack("i", statuses.read(4))
-        try:
-            wait_until(lambda: "node.ready" in log.read_text(), "the agent runs")
-        finally:
-            os.kill(pid, signal.SIGKILL)
-        assert struct.unpack("i", statuses.read(4)) == (signal.SIGKILL,)
-    assert nursery.returncode == 0
 
 
 def test_reader_main_tells_an_error_in_its_last_line(env: dict[str, str]) -> None:

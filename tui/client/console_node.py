@@ -22,7 +22,6 @@ from discovery.error_log import log_and_ignore
 from discovery.errors import Unreachable
 
 if TYPE_CHECKING:
-    from agent.process.nursery import ForkedProcess
     from tui.client.client import Client
 
 logger = logging.getLogger(__name__)
@@ -124,7 +123,7 @@ async def stop_console_nodes(nodes: Sequence[ConsoleNode]) -> None:
 
 
 async def end_processes(
-    processes: Sequence[subprocess.Popen[bytes] | ForkedProcess], timeout_s: float = STOP_TIMEOUT_S
+    processes: Sequence[subprocess.Popen[bytes]], timeout_s: float = STOP_TIMEOUT_S
 ) -> list[int]:
     """Stops and reaps child processes: closes their stdin and sends SIGTERM, then SIGKILL after `timeout_s`.
 

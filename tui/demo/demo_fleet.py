@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import importlib
 import logging
 import random
 import shutil
@@ -29,8 +28,6 @@ from agent.process.home.spawn import (
     last_log_line,
     numbered_slot,
     numbered_slots,
-    nursery,
-    start_forked,
     start_node,
 )
 from agent.programs.supervisor.orphans import end_daemons, end_orphans
@@ -43,7 +40,6 @@ from tui.demo.network_cuts import cuts_file
 from tui.demo.sample_hosts import HOSTS, OPERATOR
 
 if TYPE_CHECKING:
-    from agent.process.nursery import ForkedProcess, Nursery
     from tui.client.client import Client, PrintLine
 
 logger = logging.getLogger(__name__)
@@ -51,15 +47,6 @@ logger = logging.getLogger(__name__)
 ISOLATED = "tui.demo.machines:isolate"
 SIMULATED = "tui.demo.machines:simulate"
 """Value of the agent's option `--machine` that replaces the real host with a simulated one."""
-AGENT_MODULES = ("pkgutil", "concurrent.futures.thread", "encodings.idna", "tui.demo.machines")
-"""Modules that are imported once before the agents are forked, instead of separately in each agent."""
-SHOWCASE_MODULES = (
-    *AGENT_MODULES,
-    "agent.alerts.wiring.alert_loop",
-    "agent.checks.check_loop",
-    "agent.checks.check_methods",
-    "agent.programs.supervisor.daemon_process",
-)
 LOOPBACK = "127.0.0.1"
 PORTS = range(20_000, 32_000)
 """Ports for the demo's agents and services. They are below the kernel's range of ephemeral ports."""
@@ -85,7 +72,7 @@ class FleetNode:
 
     slot: NodeSlot
     port: int
-    process: subprocess.Popen[bytes] | ForkedProcess | None = None
+    process: subprocess.Popen[bytes] | None = None
     entry: RunEntry | None = None
     """The contents of the agent's run file (name, id and address). None until the agent has written that file."""
     client: Client | None = None
@@ -144,7 +131,6 @@ class Fleet:
     build: str = ""
     _janitor: Janitor | None = None
     _reaper: asyncio.Task[None] | None = None
-    _nursery: Nursery | None = None
 
     @classmethod
     def in_home(cls, plan: Plan, home: str | None, print_line: PrintLine) -> Fleet:
@@ -184,10 +170,8 @@ class Fleet:
             node.client = await attach_entry(self.home, node.entry, timeout_s=BUSY_TIMEOUT_S)
         return node.client
 
-    async def boot(self, preload: Sequence[str] = ()) -> None:
+    async def boot(self) -> None:
         """Starts all nodes, and waits until each node lists all members of its mesh.
-
-        The modules in `preload` are imported while another process loads the agents' code.
 
         Raises LocalError if a mesh or node can't be created, StaleFleet if a node runs outdated code, and
         QuarterdeckError if a node exits or doesn't join in time.
@@ -195,8 +179,6 @@ class Fleet:
         started_at = time.monotonic()
         if self.has_temporary_home:
             self._janitor = Janitor(str(self.home.root))
-        with log_and_ignore(logger, "starting the fork server", OSError):
-            self._nursery = nursery(self.home, SHOWCASE_MODULES if self.slots else AGENT_MODULES)
 
         for mesh in self.meshes:
             create_mesh(self.home, mesh, OPERATOR if self.slots else "")
@@ -204,11 +186,9 @@ class Fleet:
         self._create_nodes()
         meshes = "1 mesh" if len(self.plan) == 1 else f"{len(self.plan)} meshes"
         self.print_line(f"booting {counted(len(self.nodes), 'node')} in {meshes} under {self.home.root}")
-        for module in ("tui.client.client", *preload):
-            importlib.import_module(module)
 
         for node in self.nodes:
-            self._start(node, fork_server=self._nursery)
+            self._start(node)
         await asyncio.sleep(0)
         timeout_s = BOOT_TIMEOUT_S + BOOT_TIMEOUT_PER_NODE_S * len(self.nodes)
         try:
@@ -344,9 +324,6 @@ class Fleet:
         if self._janitor is not None:
             self._janitor.cancel()
             self._janitor = None
-        if self._nursery is not None:
-            self._nursery.close()
-            self._nursery = None
 
     def _create_nodes(self) -> None:
         """Fills `nodes` from the plan, and assigns a state folder and a port to each node."""
@@ -367,8 +344,7 @@ class Fleet:
                     used_names.add(slot.node)
                     self.nodes.append(FleetNode(slot, next(ports)))
 
-    def _start(self, node: FleetNode, *, fork_server: Nursery | None = None) -> None:
-        """Starts a node's agent, by forking it from `fork_server` if possible."""
+    def _start(self, node: FleetNode) -> None:
         args = [*node.slot.argv(), "--bind", LOOPBACK, "--port", str(node.port), "--no-mdns"]
         if self.machine is not None:
             args += ["--machine", self.machine]
@@ -377,13 +353,7 @@ class Fleet:
         for peer in peers[:MAX_JOINS]:
             args += ["--join", f"{LOOPBACK}:{peer.port}"]
 
-        log = node.slot.log_file(self.home)
-        node.process = None
-        if fork_server is not None:
-            with log_and_ignore(logger, "forking an agent", OSError):
-                node.process = start_forked(fork_server, self.home, args, log)
-        if node.process is None:
-            node.process = start_node(self.home, args, log, goodbye_pipe=True)
+        node.process = start_node(self.home, args, node.slot.log_file(self.home), goodbye_pipe=True)
         if self._janitor is not None:
             self._janitor.add_process(node.process.pid)
 
@@ -484,9 +454,7 @@ class Fleet:
         return processes
 
 
-async def _stop_agents(
-    children: Sequence[subprocess.Popen[bytes] | ForkedProcess], external: list[psutil.Process]
-) -> None:
+async def _stop_agents(children: Sequence[subprocess.Popen[bytes]], external: list[psutil.Process]) -> None:
     """Stops the fleet's child processes and the `external` agents concurrently: by SIGTERM, then by SIGKILL."""
     from tui.client.console_node import end_processes
 

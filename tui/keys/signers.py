@@ -7,15 +7,6 @@ process, and an ssh-agent's private keys never enter it.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-
-from agent.core.api.operations import KNOWN_KEYS, Challenge, KnownKeysRequest
-from agent.process.event_log import wall_ms
-from discovery.rpc import Method, Request, Response
-from discovery.wording import install_advice
-
-import discovery.links  # noqa: F401  # isort: skip  (imports asyncssh through asyncssh_import)
-
 import asyncio
 import contextlib
 import logging
@@ -23,14 +14,16 @@ import os
 import shlex
 import sys
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
 import asyncssh
 import asyncssh.sk
 
+from agent.core.api.operations import KNOWN_KEYS, Challenge, KnownKeysRequest
 from agent.core.ops.message import LIFETIME_MAX_MS, NAMESPACE, ROLES, VERBS, build_op, new_ulid, role_suffices
+from agent.process.event_log import wall_ms
 from agent.process.home import Home
 from discovery import sshkey, sshsig
 from discovery.errors import LocalError, QuarterdeckError, Refused
@@ -42,6 +35,8 @@ from discovery.links import (
     signing_pair,
     wait_for_touch,
 )
+from discovery.rpc import Method, Request, Response
+from discovery.wording import install_advice
 from tui.keys.key_files import load_key_pair, read_public
 
 logger = logging.getLogger(__name__)

@@ -114,7 +114,8 @@ def kill_and_restart(
         logger.debug("killed node %s, which its service manager will restart", entry.name)
         return None
 
-    argv = _restart_argv(argv, goodbye_pipe)
+    if not goodbye_pipe:
+        argv = [argument for argument in argv if argument != "--stdin-goodbye"]
     try:
         with open_log(log) as out:
             return subprocess.Popen(
@@ -130,21 +131,6 @@ def kill_and_restart(
         raise LocalError(
             f"{entry.name}: killed, but not restarted: {error.strerror}; start it with `{shlex.join(argv)}`"
         ) from error
-
-
-def _restart_argv(old_argv: list[str], goodbye_pipe: bool) -> list[str]:
-    """Returns the command line for restarting an agent that ran with `old_argv`.
-
-    `--stdin-goodbye` makes an agent exit when its stdin closes. That option is removed unless `goodbye_pipe` says that
-    the new process gets a pipe as its stdin.
-    """
-    argv = list(old_argv)
-    if argv[-2:] == ["", ""]:  # the nursery pads the command line of a forked agent with empty arguments
-        while not argv[-1]:
-            argv.pop()
-    if not goodbye_pipe:
-        argv = [argument for argument in argv if argument != "--stdin-goodbye"]
-    return argv
 
 
 def _is_managed(process: psutil.Process, env: dict[str, str]) -> bool:

@@ -14,7 +14,7 @@ import sysconfig
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import IO, TYPE_CHECKING
+from typing import IO
 
 import msgspec
 
@@ -34,9 +34,6 @@ from discovery.identity import (
     node_id,
     openssh_pub,
 )
-
-if TYPE_CHECKING:
-    from agent.process.nursery import ForkedProcess, Nursery
 
 logger = logging.getLogger(__name__)
 
@@ -70,9 +67,9 @@ class SpawnedNode(msgspec.Struct, frozen=True):
     addr: str = ""
     log: str = ""
     boot: Boot | None = None
-    """The system boot during which the process started. None in entries of version 0.1.0."""
+    """The system boot during which the process started, or None if that is unknown."""
     workstation: bool | None = None
-    """True if the node was started with --workstation. None in entries of version 0.2.0."""
+    """True if the node was started with --workstation, or None if that is unknown."""
 
     def alive(self) -> bool:
         """Returns True if the node's process is still running. A reused pid doesn't count."""
@@ -243,21 +240,6 @@ def agent_environment(home: Home, base: Mapping[str, str] | None = None) -> dict
         if root not in paths:
             env["PYTHONPATH"] = os.pathsep.join([root, *filter(None, paths)])
     return env
-
-
-def nursery(home: Home, preload: Sequence[str] = ()) -> Nursery:
-    """Starts a fork server for launching many nodes quickly. It imports the agent and `preload` immediately."""
-    from agent.process.nursery import Nursery
-
-    return Nursery([sys.executable, "-P", "-m", "agent.process.nursery", *preload], agent_environment(home))
-
-
-def start_forked(fork_server: Nursery, home: Home, args: Sequence[str], log: Path) -> ForkedProcess:
-    """Forks a node that exits with the caller, which is faster than `start_node`. Raises OSError on failure."""
-    command = [*agent_command(), *args, "--stdin-goodbye"]
-    with open_log(log) as out, Path(os.devnull).open("wb") as devnull:
-        env = agent_environment(home)
-        return fork_server.start(command, env, stdout=devnull.fileno(), stderr=out.fileno())
 
 
 def start_node(

@@ -1,7 +1,4 @@
-"""Reads the addresses of this host's network interfaces with rtnetlink(7).
-
-`psutil.net_if_addrs` isn't used, because it fails if any interface name is not UTF-8.
-"""
+"""Lists the addresses of this host's network interfaces, and detects their changes."""
 
 from __future__ import annotations
 
@@ -9,9 +6,9 @@ import asyncio
 import contextlib
 import ipaddress
 import logging
-import os
+import re
 import socket
-import struct
+import subprocess
 from collections.abc import Iterator
 
 from agent.process.host_text import host_text
@@ -19,18 +16,11 @@ from agent.process.host_text import host_text
 logger = logging.getLogger(__name__)
 
 Address = ipaddress.IPv4Address | ipaddress.IPv6Address
+Network = ipaddress.IPv4Interface | ipaddress.IPv6Interface
 
-_MESSAGE = struct.Struct("=IHHII")
-_ADDRESS = struct.Struct("=BBBBI")
-_ATTRIBUTE = struct.Struct("=HH")
-_NLMSG_ERROR = 2
-_NLMSG_DONE = 3
-_RTM_NEWADDR = 20
-_RTM_GETADDR = 22
-_REQUEST_ALL = 0x301
-_IFA_ADDRESS = 1
-_IFA_LOCAL = 2
-_IFA_LABEL = 3
+IP_TIMEOUT_S = 5.0
+_IP_LINE = re.compile(r"^\d+: (\S+)\s+inet6? ([^\s/]+)(?: peer [^\s/]+)?/(\d+)", re.MULTILINE)
+"""Matches interface name, address and prefix length in the output of `ip -oneline address`."""
 _RECEIVE_BYTES = 65_536
 _ADDRESS_GROUPS = 0x10 | 0x100
 """The netlink multicast groups that report changes of IPv4 and IPv6 addresses."""
@@ -80,39 +70,32 @@ def interface_addresses() -> list[tuple[str, Address]]:
     return [(name, each.ip) for name, each in interface_networks()]
 
 
-def interface_networks() -> list[tuple[str, ipaddress.IPv4Interface | ipaddress.IPv6Interface]]:
+def interface_networks() -> list[tuple[str, Network]]:
     """Returns (interface name, address with prefix length) for each IP address of this host, IPv4 first."""
-    networks = []
-    for message in _address_messages():
-        family, prefix_bits, _, _, index = _ADDRESS.unpack_from(message)
-        fields = dict(_split_records(message[_ADDRESS.size :], _ATTRIBUTE))
-        packed = fields.get(_IFA_LOCAL) or fields.get(_IFA_ADDRESS)  # with both, the second is the peer's
-        if packed and family in (socket.AF_INET, socket.AF_INET6):
-            with contextlib.suppress(OSError):  # the interface is gone
-                name = fields.get(_IFA_LABEL, b"").partition(b"\0")[0] or socket.if_indextoname(index)
-                networks.append((host_text(name), ipaddress.ip_interface((packed, prefix_bits))))
-    return networks
+    try:
+        networks = list(_networks_from_psutil())
+    except UnicodeDecodeError:  # psutil lists nothing if the name of any interface is not UTF-8
+        networks = _networks_from_ip()
+    return sorted(networks, key=lambda each: each[1].version)
 
 
-def _address_messages() -> Iterator[bytes]:
-    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE) as netlink:
-        header = _MESSAGE.pack(_MESSAGE.size + _ADDRESS.size, _RTM_GETADDR, _REQUEST_ALL, 1, 0)
-        netlink.send(header + bytes(_ADDRESS.size))
-        while True:
-            for kind, body in _split_records(netlink.recv(_RECEIVE_BYTES), _MESSAGE):
-                if kind == _NLMSG_DONE:
-                    return
-                if kind == _NLMSG_ERROR:
-                    number = -struct.unpack_from("=i", body)[0]
-                    raise OSError(number, os.strerror(number))
-                if kind == _RTM_NEWADDR:
-                    yield body
+def _networks_from_psutil() -> Iterator[tuple[str, Network]]:
+    import psutil  # late: most commands list no addresses
+
+    for name, entries in psutil.net_if_addrs().items():
+        for entry in entries:
+            if entry.family in (socket.AF_INET, socket.AF_INET6) and entry.netmask:
+                address = entry.address.partition("%")[0]
+                prefix_bits = int(ipaddress.ip_address(entry.netmask)).bit_count()
+                yield name, ipaddress.ip_interface((address, prefix_bits))
 
 
-def _split_records(data: bytes, header: struct.Struct) -> Iterator[tuple[int, bytes]]:
-    """Yields (type, body) of netlink messages or attributes. Both start with length and type, aligned to 4 bytes."""
-    offset = 0
-    while offset + header.size <= len(data):
-        size, kind, *_ = header.unpack_from(data, offset)
-        yield kind, data[offset + header.size : offset + size]
-        offset += (max(size, header.size) + 3) & ~3
+def _networks_from_ip() -> list[tuple[str, Network]]:
+    try:
+        output = subprocess.check_output(["ip", "-oneline", "address"], timeout=IP_TIMEOUT_S)
+    except subprocess.SubprocessError as error:
+        raise OSError(str(error)) from error
+    return [
+        (name, ipaddress.ip_interface(f"{address}/{prefix_bits}"))
+        for name, address, prefix_bits in _IP_LINE.findall(host_text(output))
+    ]

@@ -41,36 +41,6 @@ def test_young_cycles_are_freed_at_once_and_old_ones_after_the_heap_has_grown_or
     assert done.returncode == 0, done.stderr
 
 
-ANNOTATIONS_PROGRAM = """
-from agent.process import heap
-from discovery import tcp_info
-def foreign(number: int): pass
-heap.drop_annotations()
-assert not tcp_info.last_received.__annotations__
-assert tcp_info.LastReceived.__annotations__ and foreign.__annotations__
-"""
-
-
-def test_annotations_are_dropped_except_for_classes_and_other_packages() -> None:
-    subprocess.run([sys.executable, "-c", ANNOTATIONS_PROGRAM], check=True, timeout=60)
-
-
-CACHES_PROGRAM = """
-import gc, re, typing, weakref
-from agent.process import heap
-cached = [weakref.ref(re.compile("used once")), weakref.ref(typing.Sequence[complex])]
-gc.collect()
-assert all(each() for each in cached)
-heap.clear_import_caches()
-gc.collect()
-assert not any(each() for each in cached)
-"""
-
-
-def test_unused_patterns_and_generic_types_are_freed() -> None:
-    subprocess.run([sys.executable, "-c", CACHES_PROGRAM], check=True, timeout=60)
-
-
 HUGE_PAGES_PROGRAM = """
 import os
 from agent.process import heap

@@ -18,9 +18,9 @@ from agent.chain.replication.store_upkeep import RETENTION
 from agent.chain.verify import NODE_CHAIN
 from agent.core.lists import LISTS
 from agent.patches.package_state import REFRESH_FILE
-from agent.process.nursery import Nursery
 from discovery.errors import Unreachable
 from tests.fleet.alert_receiver import AlertReceiver
+from tests.fleet.fork_server import ForkServer
 from tests.fleet.harness import BIN, ROOT, Agent, Fleet
 from tests.fleet.month.clock import DAY_S, Clock
 from tests.fleet.node_files import chain_sizes
@@ -77,9 +77,11 @@ class Month:
         self.clock, self._apt = Clock(folder / "clock", AGE_DAYS + days), StandInApt(folder / "apt")
         self._site, self.receiver = stack.enter_context(WebSite()), stack.enter_context(AlertReceiver())
         self.fleet = stack.enter_context(Fleet(folder / "home", **self.clock.env, **self._apt.env))
-        self._nursery = Nursery([sys.executable, "-m", "tests.fleet.preloaded"], self.fleet.env, folder=ROOT)
+        self._fork_server = ForkServer(
+            [sys.executable, "-m", "tests.fleet.preloaded"], self.fleet.env, folder=ROOT
+        )
         """Forks each `qd`. That of the other tests has the real clock."""
-        stack.callback(self._nursery.close)
+        stack.callback(self._fork_server.close)
         (folder / "input").write_text("a line")
         self.counts = Counter[str]()
         self.day = 0
@@ -144,7 +146,7 @@ class Month:
     def _qd(self, *words: str, status: int = 0) -> None:
         argv = [str(BIN / "qd"), "--home", str(self.fleet.home), "--via", "a", *words]
         with (self.folder / "input").open() as given, tempfile.TemporaryFile() as out:
-            process = self._nursery.start(
+            process = self._fork_server.start(
                 argv, self.fleet.env, stdin=given.fileno(), stdout=out.fileno(), stderr=out.fileno()
             )
             ended = process.wait(600)

@@ -9,14 +9,14 @@ from pathlib import Path
 
 import pytest
 
-from agent.process.nursery import Nursery
+from tests.fleet.fork_server import ForkServer
 
 pytestmark = pytest.mark.real_time
 
 CODE = """
 import os, socket, subprocess, sys
 from pathlib import Path
-from agent.process.nursery import serve
+from tests.fleet.fork_server import serve
 from tui.cli.sandbox import confine
 
 def run(words):
@@ -34,9 +34,9 @@ serve(socket.socket(fileno=int(sys.argv[1])), run)
 
 
 @pytest.fixture(scope="module")
-def nursery() -> Iterator[Nursery]:
+def fork_server() -> Iterator[ForkServer]:
     """Returns a process that forks for each test, because a confinement can't be undone."""
-    started = Nursery([sys.executable, "-c", CODE], os.environ)
+    started = ForkServer([sys.executable, "-c", CODE], os.environ)
     yield started
     started.close()
 
@@ -49,12 +49,14 @@ def folders(socket_folder: Path) -> tuple[Path, Path]:
     return socket_folder / "private", socket_folder / "other"
 
 
-def run_confined(nursery: Nursery, folders: tuple[Path, Path], code: str) -> str:
+def run_confined(fork_server: ForkServer, folders: tuple[Path, Path], code: str) -> str:
     private, other = folders
     words = [str(private), str(other), str(other / "agent"), code]
     read_end, write_end = os.pipe()  # a confined process can't write to a file
     with os.fdopen(read_end) as output, Path(os.devnull).open() as nothing:
-        fork = nursery.start(words, os.environ, stdin=nothing.fileno(), stdout=write_end, stderr=write_end)
+        fork = fork_server.start(
+            words, os.environ, stdin=nothing.fileno(), stdout=write_end, stderr=write_end
+        )
         os.close(write_end)
         printed = output.read()
     assert fork.wait(60) == 0, printed
@@ -82,19 +84,19 @@ def run_confined(nursery: Nursery, folders: tuple[Path, Path], code: str) -> str
     ],
 )
 def test_confined_process_is_refused(
-    nursery: Nursery, folders: tuple[Path, Path], code: str, why: str
+    fork_server: ForkServer, folders: tuple[Path, Path], code: str, why: str
 ) -> None:
-    assert run_confined(nursery, folders, code) == f"refused: a console over ssh {why}"
+    assert run_confined(fork_server, folders, code) == f"refused: a console over ssh {why}"
 
 
 def test_confined_process_reads_its_code_and_reaches_the_ssh_agent(
-    nursery: Nursery, folders: tuple[Path, Path]
+    fork_server: ForkServer, folders: tuple[Path, Path]
 ) -> None:
     assert (
         run_confined(
-            nursery, folders, "import textual.app; open(other + '/file').read(); open(os.devnull, 'w')"
+            fork_server, folders, "import textual.app; open(other + '/file').read(); open(os.devnull, 'w')"
         )
         == "done"
     )
     nobody_there = "try: socket.socket(socket.AF_UNIX).connect(agent)\nexcept FileNotFoundError: pass"
-    assert run_confined(nursery, folders, nobody_there) == "done"
+    assert run_confined(fork_server, folders, nobody_there) == "done"

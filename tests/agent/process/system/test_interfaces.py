@@ -1,19 +1,15 @@
 from __future__ import annotations
 
-import socket
 import subprocess
 import sys
+from ipaddress import ip_interface
 
-import psutil
-
-from agent.process.system.interfaces import interface_addresses
+from agent.process.system.interfaces import interface_networks
 from tests.fleet.namespaces import need_namespaces
 
 
-def test_loopback_has_the_addresses_that_psutil_finds() -> None:
-    entries = (each for each in psutil.net_if_addrs()["lo"] if each.family != socket.AF_PACKET)
-    found = [str(address) for name, address in interface_addresses() if name == "lo"]
-    assert found and found == [each.address.partition("%")[0] for each in entries]
+def test_loopback_has_its_address_and_prefix_length() -> None:
+    assert ("lo", ip_interface("127.0.0.1/8")) in interface_networks()
 
 
 def test_interface_with_a_latin1_name_has_its_own_addresses() -> None:

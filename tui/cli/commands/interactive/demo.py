@@ -31,7 +31,6 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 
-CONSOLE_MODULES = ("tui.console.app", "tui.demo.activity")
 VERDICT_COLOURS = {"pass": "green", "fail": "red"}
 
 
@@ -109,7 +108,7 @@ def command(
         elif check:
             fleet.machine = ISOLATED
         try:
-            if not await shutdown.run_until_signal(fleet.boot(CONSOLE_MODULES if has_console else ())):
+            if not await shutdown.run_until_signal(fleet.boot()):
                 return shutdown.status
             if check:
                 return await _run_self_test(fleet, shutdown, as_json)

@@ -1,14 +1,12 @@
-"""A fork server that imports the agent once, and then forks a process for each start.
+"""A fork server, which imports a program once and then forks a process for each start.
 
-Imports take most of an agent's start time, and a local fleet starts many agents. A forked agent shows its own command
-line in the process table, and restarts like an agent that was started directly.
+A forked process shows its own command line in the process table.
 """
 
 from __future__ import annotations
 
 import contextlib
 import gc
-import importlib
 import json
 import os
 import signal
@@ -30,8 +28,6 @@ ARGV_PADDING_BYTES = 4096
 _STAT_ARG_START = 45
 _STAT_ARG_END = 46
 """Indexes of the argv memory's bounds among the fields of /proc/PID/stat that follow the process name."""
-AGENT = "agent.cli"
-PRELOADED_MODULES = ("agent.node.command", "agent.node.node", "agent.views.glyphs", "agent.views.table")
 
 
 class ForkedProcess:
@@ -45,7 +41,7 @@ class ForkedProcess:
         # The fork server writes the pid to the pipe, and later the wait status.
         pid_bytes = os.read(status_fd, STATUS.size)
         if not pid_bytes:
-            raise OSError("the agent's process that starts programs has stopped")
+            raise OSError("the fork server has stopped")
         (self.pid,) = STATUS.unpack(pid_bytes)
 
     def __del__(self) -> None:
@@ -57,7 +53,7 @@ class ForkedProcess:
             if status_bytes:
                 self.returncode = os.waitstatus_to_exitcode(STATUS.unpack(status_bytes)[0])
             elif not Path(f"/proc/{self.pid}").exists():
-                self.returncode = 0  # the nursery ended first, so the status is unknown
+                self.returncode = 0  # the fork server ended first, so the status is unknown
         return self.returncode
 
     def wait(self, timeout: float | None = None) -> int:
@@ -79,7 +75,7 @@ class ForkedProcess:
         self.send_signal(signal.SIGKILL)
 
 
-class Nursery:
+class ForkServer:
     """Starts a fork server and requests processes from it.
 
     `command` runs the server, which must call `serve` with the socket whose descriptor is appended to the command.
@@ -207,20 +203,3 @@ def show_command_line(args: Sequence[str]) -> None:
     end = int(fields[_STAT_ARG_END])
     text = b"\0".join(os.fsencode(argument) for argument in args)[: end - start - 1]
     ctypes.memmove(start, text.ljust(end - start, b"\0"), end - start)
-
-
-def _run_agent(args: list[str]) -> object:
-    """Starts an agent. `args` is the command line `python -P -m agent.cli …`."""
-    program = importlib.import_module(AGENT)
-    sys.argv = [str(program.__file__), *args[args.index(AGENT) + 1 :]]
-    return program.main()
-
-
-if __name__ == "__main__":
-    show_command_line(sys.orig_argv[:-2])
-    importlib.import_module("agent.process.code_archive").open_archive()
-    *preload, descriptor, _padding = sys.argv[1:]
-    for name in (AGENT, *PRELOADED_MODULES, *preload):
-        importlib.import_module(name)
-    importlib.import_module("agent.process.build_id").running_build()
-    serve(socket.socket(fileno=int(descriptor)), _run_agent)
