@@ -21,13 +21,13 @@ from agent.core.settings.options import AGENT_OPTIONS, click_options
 from agent.process import pid1
 from agent.process.home import Home
 from agent.process.home.host_home import LOST_KEYS, has_lost_keys
-from agent.process.host_text import error_text
 from agent.process.linux import require_linux
 from agent.process.masking import mask_message
 from agent.process.startup_interrupt import GC_THRESHOLDS
 from agent.process.system.folder_owner import AGENT_USER, agent_owner_of
 from discovery.error_log import log_and_ignore
 from discovery.errors import LocalError, QuarterdeckError, Refused
+from discovery.text import error_text
 
 logger = logging.getLogger(__name__)
 
@@ -81,7 +81,7 @@ def start(flags: Mapping[str, Any], *, self_check: bool = False, on_command_line
         settings = load(flags, home.config, on_command_line=on_command_line)
         status = check_self(settings, home) if self_check else run(settings, home)
     except QuarterdeckError as error:
-        print(error_text(f"qd: {error}"), file=sys.stderr)
+        print(f"qd: {error_text(error)}", file=sys.stderr)
         is_old_mesh = isinstance(error, Refused) and error.code == "old_build"
         status = FAILED if is_old_mesh else USAGE_ERROR
         may_change_host = not self_check and not flags.get("read_only")

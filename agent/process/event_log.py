@@ -11,7 +11,6 @@ import asyncio
 import sys
 import threading
 import time
-import unicodedata
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterator
 from itertools import islice
@@ -21,7 +20,7 @@ import msgspec
 
 from agent.process.event import Event as Event
 from agent.process.event import blank_event
-from agent.process.host_text import host_text
+from discovery.text import clean
 
 RING_EVENTS = 4096
 BACKLOG_EVENTS = 1024
@@ -40,9 +39,7 @@ def without_controls(text: str) -> str:
 
     A byte that is not UTF-8 becomes an escape such as `\\xe9`.
     """
-    if text.isascii() and text.isprintable():
-        return text
-    return "".join(c for c in host_text(text) if unicodedata.category(c) not in ("Cc", "Cf", "Zl", "Zp"))
+    return clean(text)
 
 
 def text_line(event: Event) -> str:
@@ -59,7 +56,7 @@ def text_line(event: Event) -> str:
     pieces += [f"{key}={value}" for key, value in event.items() if key not in KEYS and value is not None]
     if event["reason"]:
         pieces.append(f"({event['reason']})")
-    return without_controls(" ".join(str(word) for word in pieces))
+    return clean(" ".join(str(word) for word in pieces))
 
 
 class EventLog:

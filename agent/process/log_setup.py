@@ -18,10 +18,11 @@ class MaskingFormatter(logging.Formatter):
     def format(self, record: logging.LogRecord) -> str:
         # Late: only `qd -v` needs these modules.
         from agent.process.masking import mask_message
-        from agent.process.stack_trace import printable, stack_trace
+        from agent.process.stack_trace import stack_trace
+        from discovery.text import clean
 
         clock = f"{self.formatTime(record, '%H:%M:%S')}.{int(record.msecs):03d}"
-        message = printable(mask_message(message_of(record)))
+        message = clean(mask_message(message_of(record)))
         lines = [f"{clock} {record.levelname.lower()} {record.name}: {message}"]
         error = exception_of(record)
         if error is not None:

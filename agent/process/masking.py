@@ -15,7 +15,7 @@ from enum import Enum, Flag, auto, unique
 from typing import NamedTuple, NewType
 from urllib.parse import quote, quote_plus, unquote
 
-from agent.process.host_text import host_text
+from discovery.text import clean
 
 Masked = NewType("Masked", str)
 """Text that `mask` has returned. Fields that hold a program's output have this type, so mypy rejects raw text."""
@@ -109,7 +109,7 @@ _spellings = _Spellings()
 def remember_secret(value: bytes) -> None:
     """Registers a secret or a notification URL, so that later calls of `mask` in this process hide it."""
     global _spellings
-    secret = host_text(value)
+    secret = value.decode(errors="backslashreplace")
     _spellings_by_secret.pop(secret, None)
     _spellings_by_secret[secret] = _spellings_of(secret)
     if len(_spellings_by_secret) > SECRETS_MAX:
@@ -140,8 +140,8 @@ def _spellings_of(secret: str) -> set[str]:
             continue
         spellings |= {piece, quote(piece, safe=""), quote_plus(piece), json.dumps(piece)[1:-1]}
         spellings |= {repr(piece)[1:-1], repr(piece.encode())[2:-1]}
-        # Readers expand, drop or collapse whitespace to make a line printable.
-        spellings |= {piece.replace("\t", "    "), piece.replace("\t", ""), " ".join(piece.split())}
+        # Readers replace control characters or collapse whitespace before they mask a line.
+        spellings |= {clean(piece), clean(piece, escape=True), " ".join(piece.split())}
     return {spelling for spelling in spellings if len(spelling) >= SECRET_MIN_CHARS}
 
 
@@ -151,7 +151,7 @@ def _basic_password(credentials: str) -> str:
         login = base64.b64decode(credentials)
     except ValueError:
         return ""
-    return host_text(login).partition(":")[2]
+    return login.decode(errors="backslashreplace").partition(":")[2]
 
 
 def _url_credentials(after_scheme: str) -> set[str]:

@@ -8,8 +8,8 @@ import os
 import pwd
 import shlex
 
-from agent.process.host_text import host_text
 from agent.process.system.folder_owner import AGENT_USER, is_agent_user
+from discovery.text import os_text
 
 CONTAINER_VARIABLE = "QD_CONTAINER"
 """Environment variable that the entry point of the container image sets."""
@@ -37,7 +37,7 @@ def agent_user() -> str:
 @functools.cache
 def _user_name(uid: int) -> str:
     try:
-        return host_text(pwd.getpwuid(uid).pw_name)
+        return os_text(pwd.getpwuid(uid).pw_name)
     except KeyError:
         return str(uid)
 
@@ -71,4 +71,4 @@ def acl_grant(permissions: str, folder: str) -> str:
     """Returns the command that gives the agent permissions, such as `x`, on one folder."""
     # The container may run as the shared user nobody, but has its own group. The unit shares its group with people.
     grantee = f"g:{os.getegid()}" if is_container_agent() else f"u:{agent_user()}"
-    return f"`setfacl -m {grantee}:{permissions} {shlex.quote(host_text(folder))}`"
+    return f"`setfacl -m {grantee}:{permissions} {shlex.quote(os_text(folder))}`"

@@ -19,7 +19,6 @@ from typing import NamedTuple
 import msgspec
 
 from agent.process import pidfd
-from agent.process.host_text import host_text
 from agent.process.linux import IS_LINUX
 
 if IS_LINUX:
@@ -98,7 +97,7 @@ def stat_of(pid: int) -> Stat | None:
 def name_of(pid: int) -> str:
     """Returns the program name of a process, as `ps` shows it; "" if the process is gone."""
     try:
-        return host_text(Path(f"/proc/{pid}/comm").read_bytes()).strip()
+        return Path(f"/proc/{pid}/comm").read_bytes().decode(errors="backslashreplace").strip()
     except OSError:
         return ""
 
@@ -224,7 +223,11 @@ def run_id_of(pid: int) -> str | None:
 
 def environment_of(pid: int) -> dict[str, str]:
     """Returns the `QD_*` variables of a process's initial environment."""
-    entries = (host_text(entry) for entry in _read_environ(pid).split(b"\0") if entry.startswith(b"QD_"))
+    entries = (
+        entry.decode(errors="backslashreplace")
+        for entry in _read_environ(pid).split(b"\0")
+        if entry.startswith(b"QD_")
+    )
     return {name: value for name, _, value in (entry.partition("=") for entry in entries)}
 
 

@@ -16,12 +16,12 @@ from typing import Generic, Literal, TypeVar, cast
 
 import msgspec
 
-from agent.process.host_text import error_text
 from agent.process.machine import machine
 from agent.process.masking import Source, mask
 from agent.process.process_id import ProcessEnd
 from agent.process.program import Program
 from agent.process.run_program import START_ERRORS, run_to_end
+from discovery.text import error_text
 
 logger = logging.getLogger(__name__)
 
@@ -81,7 +81,7 @@ class Reader(Generic[Request, Response]):
         except START_ERRORS as error:
             if type(error) is TimeoutError:
                 raise ReaderFailed("timeout", f"no response within {timeout_s:g} s") from None
-            raise ReaderFailed("start", f"the reader can't be started: {error_text(str(error))}") from error
+            raise ReaderFailed("start", f"the reader can't be started: {error_text(error)}") from error
 
         last_line = output.rstrip("\n").rpartition("\n")[2]
         if end.signal is not None:

@@ -22,7 +22,7 @@ from pathlib import Path
 
 import msgspec
 
-from agent.process.host_text import error_text
+from discovery.text import error_text
 
 _BUGS = (ArithmeticError, AssertionError, AttributeError, LookupError, NameError, TypeError)
 """Exceptions that no reader raises on purpose. Their stack frames are printed before the error."""

@@ -18,7 +18,6 @@ from functools import partial
 from typing import NamedTuple
 
 from agent.process.descendants import kill_descendants
-from agent.process.host_text import host_text
 from agent.process.machine import machine
 from agent.process.process_id import ProcessEnd, ProcessId, poll_exit, signal_group
 from agent.process.program import Program
@@ -195,7 +194,7 @@ async def run_to_end(
         assert end is not None
         _read_output(loop, read_fd, output, keep_bytes)
     logger.debug("program %s ended with status %d", program.argv[0], status_of(end))
-    return end, host_text(bytes(output))
+    return end, output.decode(errors="backslashreplace")
 
 
 @contextlib.asynccontextmanager

@@ -14,8 +14,8 @@ import socket
 import time
 from collections.abc import Callable, Mapping
 
-from agent.process.event_log import without_controls
 from agent.process.ticker import longer_when_idle, next_tick_at
+from discovery.text import clean
 
 logger = logging.getLogger(__name__)
 
@@ -56,7 +56,7 @@ class ServiceManager:
         self.send("READY=1")
 
     def stopping(self, reason: str) -> None:
-        self.send("STOPPING=1", f"STATUS={without_controls(reason)[:STATUS_MAX]}")
+        self.send("STOPPING=1", f"STATUS={clean(reason)[:STATUS_MAX]}")
 
     async def report_status(self, status: Callable[[], str]) -> None:
         """Sends watchdog keep-alive messages until cancelled, and includes the status text when it has changed."""
@@ -64,7 +64,7 @@ class ServiceManager:
             keep_alive_s = self.watchdog_s / WATCHDOG_DIVISOR if self.watchdog_s else math.inf
             every_s = min(longer_when_idle(STATUS_EVERY_S), keep_alive_s)
             lines = ["WATCHDOG=1"]
-            status_text = without_controls(status())[:STATUS_MAX]
+            status_text = clean(status())[:STATUS_MAX]
             if status_text != self._status:
                 self._status = status_text
                 lines.append(f"STATUS={status_text}")

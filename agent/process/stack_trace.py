@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import traceback
 
-from agent.process.host_text import host_text
 from agent.process.masking import mask_message
+from discovery.text import clean
 
 FRAMES_MAX = 40
 CHAIN_MAX = 5
@@ -24,7 +24,7 @@ def stack_trace(error: BaseException) -> list[str]:
             break
         error = cause
         heading = "Caused by:"
-    return [printable(line) for line in lines]
+    return [clean(line) for line in lines]
 
 
 def frame_lines(error: BaseException) -> list[str]:
@@ -48,7 +48,7 @@ def location_of(error: BaseException) -> str | None:
 
 def printable(text: str) -> str:
     """Returns the text as one line of valid UTF-8, with a space for each control character."""
-    return "".join(char if char.isprintable() else " " for char in host_text(text))
+    return clean(text)
 
 
 def _cause_of(error: BaseException) -> BaseException | None:

@@ -14,10 +14,10 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from functools import partial
 from typing import Any, ParamSpec
 
-from agent.process.event_log import without_controls
 from agent.process.masking import mask_message
 from discovery.backoff import Backoff
 from discovery.errors import QuarterdeckError
+from discovery.text import clean
 
 P = ParamSpec("P")
 
@@ -31,7 +31,7 @@ PEER_ERRORS = (QuarterdeckError, ConnectionError, TimeoutError)
 
 def cause_text(error: BaseException) -> str:
     """Returns an error as one short, masked line that can be stored and sent, whatever its message holds."""
-    message = without_controls(" ".join(mask_message(str(error)).split()))
+    message = clean(" ".join(mask_message(str(error)).split()))
     text = f"{type(error).__name__}: {message}".removesuffix(": ")
     return text if len(text) <= CAUSE_MAX else text[: CAUSE_MAX - 1] + "…"
 

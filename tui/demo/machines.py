@@ -46,7 +46,7 @@ from tui.deploy.ssh_process import PR_SET_PDEATHSIG
 logger = logging.getLogger(__name__)
 
 PYTHON_MODULE = [sys.executable, "-P", "-m"]
-PATCH_PROGRAM = [*PYTHON_MODULE, "agent.host.patches.patch_main"]
+PATCH_PROGRAM = [*PYTHON_MODULE, "agent.patches.patch_main"]
 NOTIFIER = [*PYTHON_MODULE, "agent.alerts.apprising"]
 REBOOT = ["reboot-demo-host"]
 SHUTDOWN_DELAY_S = 0.5

@@ -20,8 +20,6 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any, TypeVar
 
-from agent.process.host_text import host_text
-
 T = TypeVar("T")
 
 UNIT = "quarterdeck.service"
@@ -46,7 +44,12 @@ def run_command(argv: list[str], **options: Any) -> Any:
         return subprocess.CompletedProcess(argv, 127, "", f"{argv[0]}: {reason}")
     except OSError as error:
         return subprocess.CompletedProcess(argv, 127, "", f"{argv[0]}: {error}")
-    return subprocess.CompletedProcess(argv, done.returncode, host_text(done.stdout), host_text(done.stderr))
+    return subprocess.CompletedProcess(
+        argv,
+        done.returncode,
+        done.stdout.decode(errors="backslashreplace"),
+        done.stderr.decode(errors="backslashreplace"),
+    )
 
 
 def read_bytes(path: Path) -> bytes:
@@ -269,7 +272,7 @@ class Loop:
 
     def last_lines(self) -> list[str]:
         try:
-            return host_text(self._log.read_bytes()).splitlines()[-40:]
+            return self._log.read_bytes().decode(errors="backslashreplace").splitlines()[-40:]
         except OSError:
             return []
 
@@ -294,7 +297,7 @@ def unit_setting(text: str, key: str) -> list[str]:
 def read_text(path: Path) -> str:
     """Returns a file's text; an empty string if the file is missing or unreadable."""
     try:
-        return host_text(read_bytes(path))
+        return read_bytes(path).decode(errors="backslashreplace")
     except OSError:
         return ""
 

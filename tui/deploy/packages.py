@@ -33,7 +33,6 @@ from packaging.version import InvalidVersion, Version
 
 from agent.process.build_id import DISTRIBUTION, PACKAGES
 from agent.process.home import Home
-from agent.process.host_text import HOST_ERRORS
 from discovery.errors import LocalError
 from tui.deploy.host_facts import LIBRARIES, Libraries
 from tui.deploy.platform import Platform
@@ -373,7 +372,7 @@ def _fetch(wanted: Sequence[str], machine: Platform, cache: Path) -> None:
     cache.mkdir(parents=True, exist_ok=True, mode=0o700)
     try:
         done = subprocess.run(
-            [*command, *wanted], capture_output=True, errors=HOST_ERRORS, timeout=FETCH_TIMEOUT_S
+            [*command, *wanted], capture_output=True, errors="backslashreplace", timeout=FETCH_TIMEOUT_S
         )
         error_lines = done.stderr.strip().splitlines() if done.returncode else None
     except (OSError, subprocess.TimeoutExpired) as error:

@@ -21,7 +21,6 @@ import msgspec
 import agent
 from agent.process.home import Boot, Home, RunEntry, is_process_running, make_identity, write_private
 from agent.process.home.last_options import LastOptions
-from agent.process.host_text import host_text
 from discovery.error_log import log_and_ignore
 from discovery.errors import LocalError
 from discovery.identity import (
@@ -34,6 +33,7 @@ from discovery.identity import (
     node_id,
     openssh_pub,
 )
+from discovery.text import clean
 
 logger = logging.getLogger(__name__)
 
@@ -313,8 +313,8 @@ def last_log_line(log: Path, limit: int = 300) -> str:
     try:
         with log.open("rb") as file:
             file.seek(max(0, log.stat().st_size - LOG_TAIL_BYTES))
-            lines = host_text(file.read()).splitlines()
+            lines = file.read().decode(errors="backslashreplace").splitlines()
     except OSError:
         return ""
     line = next((text.strip() for text in reversed(lines) if text.strip()), "")
-    return "".join(c for c in line if c.isprintable())[:limit].removeprefix("qd: ")
+    return clean(line)[:limit].removeprefix("qd: ")

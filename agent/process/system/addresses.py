@@ -10,11 +10,11 @@ import re
 import socket
 from pathlib import Path
 
-from agent.process.host_text import host_text
 from agent.process.system.interfaces import Address, interface_addresses
 from discovery.error_log import log_and_ignore
 from discovery.ip_mapping import ANY_ADDRESS
 from discovery.member import MAX_ADDRS, Addr
+from discovery.text import os_text
 
 logger = logging.getLogger(__name__)
 
@@ -128,7 +128,7 @@ def host_fingerprint() -> bytes:
 
     Processes with the same hash can reach each other over loopback.
     """
-    seed = host_text(socket.gethostname())
+    seed = os_text(socket.gethostname())
     with log_and_ignore(logger, "identifying the network namespace", OSError):
         seed = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
         seed += str(Path("/proc/self/ns/net").stat().st_ino)

@@ -11,8 +11,6 @@ import socket
 import subprocess
 from collections.abc import Iterator
 
-from agent.process.host_text import host_text
-
 logger = logging.getLogger(__name__)
 
 Address = ipaddress.IPv4Address | ipaddress.IPv6Address
@@ -97,5 +95,5 @@ def _networks_from_ip() -> list[tuple[str, Network]]:
         raise OSError(str(error)) from error
     return [
         (name, ipaddress.ip_interface(f"{address}/{prefix_bits}"))
-        for name, address, prefix_bits in _IP_LINE.findall(host_text(output))
+        for name, address, prefix_bits in _IP_LINE.findall(output.decode(errors="backslashreplace"))
     ]

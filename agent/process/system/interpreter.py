@@ -11,7 +11,7 @@ from pathlib import Path
 
 import msgspec
 
-from agent.process.host_text import host_text
+from discovery.text import os_text
 
 BUNDLED_MARKER = "whole"
 """Name of the marker file that identifies a Python installed by `qd deploy`."""
@@ -44,4 +44,4 @@ def replaced_python_warning() -> str:
     if is_same_version and os.path.exists(path) and os.path.exists(os.__file__):  # noqa: PTH110
         return ""
     version = f"{sys.version_info[0]}.{sys.version_info[1]}"
-    return f"Python {version} was replaced by an upgrade; run `qd deploy --python bundled {host_text(socket.gethostname())}`"
+    return f"Python {version} was replaced by an upgrade; run `qd deploy --python bundled {os_text(socket.gethostname())}`"

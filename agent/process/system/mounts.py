@@ -27,7 +27,7 @@ _READ_ONLY_OPTIONS = frozenset((b"ro", b"emergency_ro", b"shutdown"))
 
 
 class Mount(NamedTuple):
-    """One entry of the mount table. Its names may not be UTF-8, so pass them through `host_text` for display."""
+    """One entry of the mount table. Its names may not be UTF-8, so pass them through `os_text` for display."""
 
     path: str
     kind: str

@@ -10,11 +10,11 @@ import time
 from collections.abc import Iterable
 from pathlib import Path
 
-from agent.process.host_text import host_text
 from agent.process.process_id import TICKS_PER_S, stat_of
 from agent.process.system.path_calls import call_on_path
 from discovery.error_log import log_and_ignore
 from discovery.host_facts import HOSTNAME_MAX, OS_MAX, HostFacts
+from discovery.text import clean, os_text
 
 logger = logging.getLogger(__name__)
 
@@ -26,12 +26,12 @@ _ESCAPED = re.compile(rb"""\\([\\$"'`])""")
 
 def host_facts(system: str) -> HostFacts:
     """Returns this host's name and uptime, together with the operating system name `system`."""
-    return HostFacts(_printable(host_name())[:HOSTNAME_MAX], system[:OS_MAX], uptime_ms())
+    return HostFacts(clean(host_name()).strip()[:HOSTNAME_MAX], system[:OS_MAX], uptime_ms())
 
 
 def host_name() -> str:
     """Returns the name of this host as text."""
-    return host_text(socket.gethostname())
+    return os_text(socket.gethostname())
 
 
 def timezone_name() -> str:
@@ -45,7 +45,7 @@ def timezone_name() -> str:
             name = str(Path(name).readlink()) if is_link else Path("/etc/timezone").read_text("ascii").strip()
     except (OSError, ValueError):
         return ""
-    return host_text(re.sub(r".*zoneinfo/(posix/|right/)?", "", name))[:64]
+    return os_text(re.sub(r".*zoneinfo/(posix/|right/)?", "", name))[:64]
 
 
 def user_home() -> Path:
@@ -74,16 +74,16 @@ def system_name(files: Iterable[Path] = OS_RELEASE) -> str:
     for file in files:
         with log_and_ignore(logger, "reading os-release", OSError):
             release = _parse_release(file.read_bytes())
-            return _printable(f"{release.get('NAME', 'Linux')} {release.get('VERSION_ID', '')}")
+            return clean(f"{release.get('NAME', 'Linux')} {release.get('VERSION_ID', '')}").strip()
     system = os.uname()
-    return _printable(host_text(f"{system.sysname} {system.release}"))
+    return clean(f"{system.sysname} {system.release}")
 
 
 def _parse_release(content: bytes) -> dict[str, str]:
     """Parses os-release(5). `platform.freedesktop_os_release` fails at a byte that is not UTF-8."""
     matches = (_ASSIGNMENT.fullmatch(line.strip()) for line in content.splitlines())
-    return {match[1].decode(): host_text(_ESCAPED.sub(rb"\1", match[3])) for match in matches if match}
-
-
-def _printable(text: str) -> str:
-    return "".join(char for char in text if char.isprintable()).strip()
+    return {
+        match[1].decode(): _ESCAPED.sub(rb"\1", match[3]).decode(errors="backslashreplace")
+        for match in matches
+        if match
+    }

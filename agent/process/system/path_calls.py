@@ -23,9 +23,9 @@ from pathlib import Path
 from queue import SimpleQueue
 from typing import TypeVar
 
-from agent.process.host_text import host_text
 from agent.process.system.mounts import Mount, read_mounts
 from discovery.error_log import log_and_ignore
+from discovery.text import os_text
 
 logger = logging.getLogger(__name__)
 
@@ -40,7 +40,7 @@ class PathHangs(OSError):
     """Raised if an operation on a path times out, or the path is known to hang. `strerror` includes the path."""
 
     def __init__(self, path: str) -> None:
-        super().__init__(errno.ETIMEDOUT, f"{host_text(path)} does not respond; check its mount")
+        super().__init__(errno.ETIMEDOUT, f"{os_text(path)} does not respond; check its mount")
 
     def __str__(self) -> str:
         return str(self.strerror)

@@ -14,7 +14,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from agent.process.event_log import KEYS, EventLog, LineWriter, text_line, without_controls
+from agent.process.event_log import KEYS, EventLog, LineWriter, text_line
+from discovery.text import clean
 
 
 def log(**options: object) -> EventLog:
@@ -163,15 +164,15 @@ def test_text_line_of_an_event_without_a_node_names_the_mesh() -> None:
 def test_text_line_of_a_hostile_name_holds_no_control_or_turning_character() -> None:
     event = log().emit("node.joined", node="a\x1b[31m\u202eb\n\x9bc\u2028", reason="\x07")
     line = text_line(event)
-    assert "a[31mbc" in line
+    assert "a[31mb c" in line
     assert line.isprintable()
 
 
 @given(st.text())
 def test_plain_removes_control_characters_from_any_text(text: str) -> None:
-    cleaned = without_controls(text)
+    cleaned = clean(text)
     assert not any(ord(c) < 32 or 0x7F <= ord(c) < 0xA0 for c in cleaned)
-    assert without_controls(cleaned) == cleaned
+    assert clean(cleaned) == cleaned
 
 
 def test_writer_lines_come_out_in_order_before_close_returns() -> None:

@@ -75,7 +75,7 @@ def test_daemon_cannot_run_python(state: HostState, argv: list[str]) -> None:
 @pytest.mark.parametrize("kind", [IsolatedMachine, SimulatedMachine])
 def test_packages_are_samples(state: HostState, fakes: FakeSystemTools, kind: type[IsolatedMachine]) -> None:
     install_machine(kind(state))
-    reader = Reader("agent.host.patches.reading:read_state", str, PackageState)
+    reader = Reader("agent.patches.reading:read_state", str, PackageState)
     packages = asyncio.run(reader.run(str(state.folder), 60))
     assert (packages.manager, packages.security) == ("sample", 2)
     upgrade = machine().program(Program([*PATCH_PROGRAM, "upgrade"], {}))
