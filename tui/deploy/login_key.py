@@ -13,8 +13,6 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from agent.mesh.admission.bootstrap import key_comment
-from agent.process.host_text import host_text
-from agent.process.system.textfiles import decode_text
 from discovery.errors import RemoteError
 from discovery.sshkey import KEY_TYPES, blob_of, fingerprint
 
@@ -133,7 +131,7 @@ def _keys(text: str) -> Iterator[str]:
 def _text(path: Path) -> str:
     try:
         with path.open("rb") as file:
-            return decode_text(file.read(KEY_MAX_BYTES), "replace")
+            return file.read(KEY_MAX_BYTES).decode("utf-8-sig", "replace")
     except (OSError, ValueError) as error:
         logger.debug("reading a key file failed: %s", type(error).__name__)
         return ""
@@ -154,4 +152,4 @@ async def _output(command: Sequence[str], agent_socket: str | None = None) -> st
         logger.debug("starting an ssh tool failed: %s", type(error).__name__)
         return ""
     out, _ = await process.communicate()
-    return host_text(out)
+    return out.decode(errors="backslashreplace")

@@ -21,10 +21,9 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-from agent.process.event_log import without_controls
-from agent.process.host_text import HOST_ERRORS, host_text
 from discovery.error_log import log_and_ignore
 from discovery.errors import LocalError, QuarterdeckError
+from discovery.text import clean
 from tui.client.openssh import (
     FOREGROUND,
     UNATTENDED,
@@ -94,9 +93,7 @@ class PasswordRefused(HostError):
 def destination(text: str) -> str:
     """Checks `[USER@]HOST` and returns it. LocalError for anything that ssh could take for an option."""
     if not DESTINATION.fullmatch(text) or not text.isprintable():
-        raise LocalError(
-            f"{without_controls(text)[:80]!r}: not a host; write it as HOST or USER@HOST, as for ssh"
-        )
+        raise LocalError(f"{clean(text)[:80]!r}: not a host; write it as HOST or USER@HOST, as for ssh")
     return text
 
 
@@ -116,7 +113,7 @@ CLOSED_LOGINS = (
 )
 """Pairs of (error text, suggested fix) for accounts that can log in but can't run commands."""
 SENT = (
-    *("discovery.errors", "agent.process.host_text", "agent.process.system.textfiles"),
+    *("discovery.errors", "discovery.text", "agent.process.host_text", "agent.process.system.textfiles"),
     *("agent.process.system.folder_owner", "agent.process.system.mounts"),
     *(
         f"tui.deploy.{name}"
@@ -252,7 +249,7 @@ class Ssh:
             lines = _text(stderr_file).splitlines(keepends=True)
             for line in lines[reported:]:
                 if TOUCH in line:
-                    self._say(without_controls(line).strip()[:ERROR_TEXT_MAX])
+                    self._say(clean(line).strip()[:ERROR_TEXT_MAX])
             reported = len(lines)
             if ended:
                 return ssh_failure(without_debug(_text(self._log)), without_debug("".join(lines)), jump)
@@ -296,9 +293,9 @@ class Ssh:
                 if "done" in response:
                     return response["done"]
                 if "failed" in response:
-                    raise HostError(without_controls(str(response["failed"]))[:ERROR_TEXT_MAX])
+                    raise HostError(clean(str(response["failed"]))[:ERROR_TEXT_MAX])
                 if "step" in response:
-                    self._say(without_controls(str(response["step"]))[:ERROR_TEXT_MAX])
+                    self._say(clean(str(response["step"]))[:ERROR_TEXT_MAX])
         raise AssertionError("unreachable: `_run` raises at the end of the output")
 
     async def script(
@@ -398,7 +395,7 @@ async def login(
 def _text(file: Path) -> str:
     """Returns what ssh has written to a file so far."""
     try:
-        return file.read_text("utf-8", HOST_ERRORS)
+        return file.read_text("utf-8", "backslashreplace")
     except OSError:
         return ""
 
@@ -446,7 +443,7 @@ async def _lines(pipe: asyncio.StreamReader | None) -> AsyncIterator[str]:
     # An overlong line can't be a response of the installer.
     with log_and_ignore(logger, "reading the host's output", ValueError):
         while line := await pipe.readline():
-            yield host_text(line)
+            yield line.decode(errors="backslashreplace")
 
 
 async def _wait_for_start(

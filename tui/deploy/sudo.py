@@ -10,8 +10,6 @@ import asyncio
 import shlex
 from dataclasses import dataclass, field
 
-from agent.process.host_text import host_text
-
 PROMPT = "quarterdeck%%password:"
 SHOWN_PROMPT = b"quarterdeck%password:"
 """The password prompt as sudo prints it in every locale. An echoed command line has `%%`, so it doesn't match."""
@@ -62,4 +60,4 @@ class PasswordDialog:
                 else:
                     stdin.write(self._sudo.password + b"\n")
                     is_password_sent = True
-        return host_text(printed)
+        return printed.decode(errors="backslashreplace")

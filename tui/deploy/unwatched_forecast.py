@@ -15,8 +15,8 @@ from agent.core.lists.hardware import HARDWARE, ListedHardware
 from agent.core.lists.listing import Query
 from agent.core.lists.services import SERVICES, ListedService
 from agent.core.ops.probe_result import PING_NEEDS_GRANT
-from agent.core.safe_text import clean
 from discovery.errors import QuarterdeckError
+from discovery.text import clean
 from discovery.wording import counted, some_names
 
 if TYPE_CHECKING:

@@ -11,8 +11,8 @@ import stat
 from pathlib import Path
 from typing import TypedDict
 
-from agent.process.host_text import host_text
 from agent.process.system.mounts import parse_mounts, read_table
+from discovery.text import os_text
 from tui.deploy.host_command import GROUP
 
 PROC = Path("/proc")
@@ -37,9 +37,7 @@ def read_user_limits(proc: Path = PROC) -> UserLimits:
     mounts = parse_mounts(table)
     served = {Path(mount.path) for mount in mounts if mount.has_server}
     return {
-        "private_mounts": [
-            host_text(mount.path) for mount in mounts if _is_private(Path(mount.path), served)
-        ],
+        "private_mounts": [os_text(mount.path) for mount in mounts if _is_private(Path(mount.path), served)],
         "may_ping": _may_ping(proc),
         "hides_processes": bool(_HIDEPID.search(table)),
     }

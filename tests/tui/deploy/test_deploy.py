@@ -481,7 +481,7 @@ def test_config_that_is_not_utf_8_is_named_with_its_line(tmp_path: Path) -> None
     assert here.order("stand", ssh_port=22)["failed"].startswith(
         f"{config}: line 2: a byte that is not UTF-8"
     )
-    config.write_text("port = 7420\n", encoding="utf-16")
+    config.write_text("port = 7420\n", encoding="utf-8-sig")
     assert here.order("stand", ssh_port=22)["done"]["configured"]
 
 
