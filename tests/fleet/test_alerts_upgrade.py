@@ -1,0 +1,112 @@
+"""Tests alerts and checks while agents of 0.7.0 and of this version run side by side."""
+
+from __future__ import annotations
+
+import json
+import signal
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.fleet.alert_receiver import AlertReceiver
+from tests.fleet.harness import Agent, Fleet
+from tests.fleet.test_upgrade import released_agent, run_released_qd
+from tests.fleet.web_site import WebSite
+from tests.stored.releases import code_of
+from tests.waiting import wait_until
+
+pytestmark = [pytest.mark.fleet, pytest.mark.timeout(240)]
+
+SPEC = """
+daemon = []
+
+[[check]]
+name = "shop"
+url = "{site}/shop"
+every = "2s"
+timeout = "20s"
+
+[[alert]]
+name = "check failed"
+to = ["{receiver}"]
+
+[[alert]]
+name = "host down"
+for = 0
+to = ["{receiver}"]
+"""
+
+
+class MixedMesh:
+    """Starts agents of both versions, and runs commands with the `qd` of the agent's own version."""
+
+    def __init__(self, fleet: Fleet, old_code: Path) -> None:
+        self._fleet = fleet
+        self._old_code = old_code
+        self._old_names: set[str] = set()
+
+    def start(self, name: str, *, is_old: bool, join: Agent | None = None) -> Agent:
+        if not is_old:
+            return self._fleet.agent(name, join=join).start()
+        self._old_names.add(name)
+        return released_agent(self._fleet, name, self._old_code, join).start()
+
+    def qd(self, via: Agent, *words: str) -> Any:
+        words = (*words, "--via", via.name, "--json")
+        if via.name in self._old_names:
+            done = run_released_qd(self._old_code, self._fleet, *words)
+        else:
+            done = self._fleet.qd(*words)
+        assert done.returncode == 0, done.stderr
+        return json.loads(done.stdout)
+
+    def wait_for_alert(self, via: Agent, name: str, state: str) -> dict[str, Any]:
+        def find() -> dict[str, Any] | None:
+            rows = self.qd(via, "alerts")
+            return next((row for row in rows if (row["name"], row["state"]) == (name, state)), None)
+
+        return wait_until(find, f"{via.name} lists {name} as {state}")
+
+
+@pytest.mark.parametrize("is_notifier_old", [True, False])
+def test_mixed_mesh_notifies_once_and_obeys_the_other_version(
+    fleet: Fleet, tmp_path: Path, is_notifier_old: bool
+) -> None:
+    mesh = MixedMesh(fleet, code_of("0.7.0", tmp_path / "code"))
+    with WebSite() as site, AlertReceiver() as receiver:
+        notifier = mesh.start("first", is_old=is_notifier_old)
+        fleet.converged([notifier])
+        spec = tmp_path / "spec.toml"
+        spec.write_text(SPEC.format(site=site.url, receiver=receiver.url))
+        mesh.qd(notifier, "apply", str(spec))
+        standby = mesh.start("second", is_old=not is_notifier_old, join=notifier)
+        victim = mesh.start("victim", is_old=not is_notifier_old, join=notifier)
+        fleet.converged([notifier, standby, victim])
+
+        def has_all_results(via: Agent) -> bool:
+            return any(len(row["results"]) == 3 for row in mesh.qd(via, "checks"))
+
+        wait_until(lambda: has_all_results(notifier) and has_all_results(standby), "all three hosts probe")
+        assert receiver.received == []
+
+        site.statuses["/shop"] = 502
+        failure = receiver.wait("shop")
+        wait_until(lambda: mesh.wait_for_alert(standby, "check failed", "firing")["by"], "it is recorded")
+        mesh.qd(standby, "ack", failure["id"])
+        assert mesh.wait_for_alert(notifier, "check failed", "acked")["by"] == notifier.name
+
+        mesh.qd(standby, "silence", "node=victim", "--for", "1h")
+        victim.signal(signal.SIGKILL)
+        mesh.wait_for_alert(notifier, "host down", "silenced")
+        assert receiver.of("victim is dead") == []
+        mesh.qd(standby, "silence", "node=victim", "--for", "0")
+        death = receiver.wait("victim is dead")
+
+        victim.start()
+        assert receiver.wait("victim is back", "over")["id"] == death["id"]
+        wait_until(lambda: mesh.wait_for_alert(standby, "host down", "over")["notified"], "it is recorded")
+        notifier.stop()
+        site.statuses["/shop"] = 200
+        assert receiver.wait("shop", "over")["id"] == failure["id"]
+        assert len(receiver.of("shop")) == 1 and receiver.duplicates() == []
