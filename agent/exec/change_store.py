@@ -20,10 +20,10 @@ from typing import IO, Any
 import msgspec
 
 from agent.core.ops.exec_args import AccessAddress, Witness
-from agent.process.host_text import decode_path, encode_path
 from agent.process.system.deadline import Deadline
 from agent.process.system.file_access import FileAccess, access_of
 from agent.process.system.small_files import sync_folder, write_file
+from agent.process.system.stored_paths import decode_path, encode_path
 from agent.programs.copies.chunks import CHUNK_BYTES
 from discovery.error_log import log_and_ignore
 

@@ -44,7 +44,6 @@ from agent.exec.running_commands import RunningCommands, node_variables
 from agent.exec.witness import Witnesses
 from agent.mesh.access.authorization import AuthorizedOp
 from agent.mesh.access.processor import OpProcessor
-from agent.process.host_text import host_text
 from agent.process.machine import machine
 from agent.process.shutdown import Shutdown
 from agent.process.system.disk_threads import writes_done
@@ -58,6 +57,7 @@ from discovery.levels import too_old
 from discovery.links import Handler, Link
 from discovery.member import Member
 from discovery.rpc import Empty, StreamMethod
+from discovery.text import os_text
 
 if TYPE_CHECKING:  # loaded for the first request
     from agent.exec.file_write import FileWrite
@@ -396,7 +396,7 @@ class ExecSessions:
                 "path": str(target_file.requested_path),
                 "created": target_file.created,
                 "open_to_all": target_file.open_to_all,
-                "link_to": target_file.link_to and host_text(target_file.link_to),
+                "link_to": target_file.link_to and os_text(target_file.link_to),
                 "link_kept": target_file.link_kept,
             }
             # The `--then` command runs only after the last of several files.

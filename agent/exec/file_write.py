@@ -22,7 +22,6 @@ from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
 
 from agent.core.ops.exec_args import NEW_FILE_MODE, CopyArgs
-from agent.process.host_text import host_text
 from agent.process.system.file_access import access_of, resolve_guarded
 from agent.process.system.file_flags import is_immutable
 from agent.process.system.full_disk import DISK_FULL_ERRNOS
@@ -31,6 +30,7 @@ from agent.programs.copies.blob_fetch import BlobSource, WantedBlob, fetch
 from agent.programs.copies.partial_file import PartialFile
 from discovery.error_log import log_and_ignore
 from discovery.errors import Refused
+from discovery.text import os_text
 
 logger = logging.getLogger(__name__)
 
@@ -312,4 +312,4 @@ class FileWrite:
 
     def _refusal(self, code: str, reason: str) -> Refused:
         logger.debug("copy refused: %s", code)
-        return Refused(code, host_text(f"{self.requested_path}: {reason}"))
+        return Refused(code, os_text(f"{self.requested_path}: {reason}"))

@@ -27,12 +27,13 @@ from agent.exec.undo_command import UNDO_WAIT_S, is_first_of_command, needs_relo
 from agent.mesh.access.authorization import AuthorizedOp
 from agent.mesh.network.banner_check import endpoints_text
 from agent.process.event_log import wall_ms
-from agent.process.host_text import encode_path, host_text
 from agent.process.system.deadline import Clocks, Deadline
 from agent.process.system.disk_threads import write_in_order, write_later, writes_done
 from agent.process.system.path_calls import call_on_path
+from agent.process.system.stored_paths import encode_path
 from agent.process.tasks import Tasks
 from discovery.errors import Refused
+from discovery.text import os_text
 
 logger = logging.getLogger(__name__)
 
@@ -105,7 +106,7 @@ class UnconfirmedChanges:
             if change.file is not None and change.file.path == encoded_path:
                 raise Refused(
                     "unconfirmed",
-                    f"{host_text(path)}: a copy by {change.by} is awaiting confirmation; run "
+                    f"{os_text(path)}: a copy by {change.by} is awaiting confirmation; run "
                     f"`qd confirm {change.confirm_id}`, or wait {self._left_ms(change) / 1000:.0f} s until it is undone",
                 )
 
@@ -131,7 +132,7 @@ class UnconfirmedChanges:
         def back_up(path: Path) -> None:
             self.require_no_pending_change(path)
             change = replace(
-                self._new_change(authorized, confirm), what=host_text(path), undo=args.then, more=args.more
+                self._new_change(authorized, confirm), what=os_text(path), undo=args.then, more=args.more
             )
             change = replace(change, ways_in=args.ways_in, witness=witness)
             change = self._store.back_up_file(change, path, args.hash)

@@ -14,7 +14,6 @@ from pathlib import Path
 from agent.exec.change_store import Change, ChangeStore
 from agent.exec.remote_command import CommandExit, CommandRecord, RemoteCommand
 from agent.process.event_log import wall_ms
-from agent.process.host_text import host_text
 from agent.process.masking import Source, mask_last_line, without_first_line
 from agent.process.system.deadline import Clocks
 from discovery.error_log import log_and_ignore
@@ -85,7 +84,9 @@ async def _failure_text(command: RemoteCommand, ending: CommandExit) -> str:
     is_truncated = len(tail) == TAIL_BYTES
     if is_truncated:
         tail = without_first_line(tail)
-    last_line = mask_last_line(Source.UNDO_COMMAND, host_text(tail), max_chars=OUTPUT_CHARS)
+    last_line = mask_last_line(
+        Source.UNDO_COMMAND, tail.decode(errors="backslashreplace"), max_chars=OUTPUT_CHARS
+    )
     return f"exit {ending.status}: {last_line}" if last_line else f"exit {ending.status}"
 
 

@@ -42,6 +42,7 @@ from agent.programs.reconciler.inputs import AdminOp
 from agent.programs.reconciler.node_lifecycle import refusal
 from discovery.errors import Refused
 from discovery.identity import id_text
+from discovery.text import clean
 from discovery.wording import some_names
 
 logger = logging.getLogger(__name__)
@@ -488,6 +489,5 @@ class HostTurn:
 
 
 def last_line(text: str) -> str:
-    """Returns the last non-blank line, with secrets masked and control characters replaced by `?`."""
-    line = mask_last_line(Source.HOST_COMMAND, text, max_chars=200)
-    return "".join(char if char.isprintable() else "?" for char in line)
+    """Returns the last non-blank line, with secrets masked and control characters removed."""
+    return clean(mask_last_line(Source.HOST_COMMAND, text, max_chars=200))

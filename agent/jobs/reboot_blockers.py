@@ -8,7 +8,6 @@ import os
 from pathlib import Path
 
 from agent.host.services.systemd.systemd_dbus import find_bus, open_systemd
-from agent.process.host_text import host_text
 from agent.process.machine import machine
 from agent.process.system.path_calls import call_on_path
 from discovery.errors import Refused, Unreachable
@@ -93,7 +92,7 @@ def _has_open(process: Path, path: Path) -> bool:
 
 def _process_text(proc: Path, pid: int) -> str:
     try:
-        return f"{host_text((proc / f'{pid}/comm').read_bytes()).strip()} (pid {pid})"
+        return f"{(proc / f'{pid}/comm').read_bytes().decode(errors='backslashreplace').strip()} (pid {pid})"
     except OSError:
         return "a package manager"
 

@@ -12,18 +12,17 @@ from agent.chain.admin.admin_state import Job
 from agent.context.node_context import NodeContext
 from agent.exec.remote_command import CommandExit, CommandRecord, RemoteCommand, last_output
 from agent.exec.running_commands import describe_exit, node_variables, save_failed_output
-from agent.host.log_query import escape_controls
 from agent.jobs.job_state import (
     OUTPUT_CHARS,
 )
 from agent.jobs.turn_state import TurnFailed
 from agent.jobs.turn_tracker import SLOW_POLL_S, TurnTracker
 from agent.process.event_log import wall_ms
-from agent.process.host_text import host_text
 from agent.process.masking import Source, mask
 from agent.process.system.disk_threads import run_on_disk
 from discovery.error_log import log_and_ignore
 from discovery.errors import Refused
+from discovery.text import clean
 from discovery.wording import span_text
 
 logger = logging.getLogger(__name__)
@@ -101,7 +100,10 @@ def last_lines(output: bytes) -> str | None:
     Secrets are masked, and control characters are escaped.
     """
     lines = [line for line in output.splitlines() if line.strip()][-OUTPUT_LINES:]
-    texts = [escape_controls(mask(Source.JOB_OUTPUT, host_text(line.rstrip()))) for line in lines]
+    texts = [
+        clean(mask(Source.JOB_OUTPUT, line.rstrip().decode(errors="backslashreplace")), escape=True)
+        for line in lines
+    ]
     texts = [text if len(text) <= LINE_CHARS else f"{text[: LINE_CHARS - 1]}…" for text in texts]
     while len("\n".join(texts)) > OUTPUT_CHARS:
         del texts[0]

@@ -28,7 +28,7 @@ from agent.mesh.federation.name_conflict import NameConflicts
 from agent.mesh.network.reachability import PathChecks
 from agent.process.build_id import CodeWatch
 from agent.process.event_log import wall_ms
-from agent.process.host_text import with_host_text
+from agent.process.host_json import with_os_text
 from agent.process.installation import RunningCode, running_code
 from agent.process.system.disk_threads import run_on_disk
 from agent.process.system.interpreter import running_python
@@ -122,7 +122,7 @@ class DoctorMethods:
         unreadable_sources = [f"{note.node}: {note.text}" for note in notes if note.code == UNREAD]
         return {
             "checks": [
-                *with_host_text(await self._self_checks.run()),
+                *with_os_text(await self._self_checks.run()),
                 path_check,
                 *self._name_conflicts.checks(),
                 *self._adoption_checks(daemons, general_notes),
@@ -184,7 +184,7 @@ class DoctorMethods:
 
 
 def _defects(checks: list[DoctorCheck]) -> list[ListedDefect]:
-    failed = with_host_text([check for check in checks if check["ok"] is False])
+    failed = with_os_text([check for check in checks if check["ok"] is False])
     return [ListedDefect(subject=check["what"], reason=check["text"]) for check in failed]
 
 
@@ -236,8 +236,8 @@ class SelfChecks:
     def host(self) -> HostRuntime:
         """Returns this node's Python interpreter and last self-test result, in the format of the node page."""
         return {
-            "python": with_host_text(msgspec.to_builtins(running_python())),
-            "self_test": with_host_text(msgspec.to_builtins(last_self_test(self._context.folder.path))),
+            "python": with_os_text(msgspec.to_builtins(running_python())),
+            "self_test": with_os_text(msgspec.to_builtins(last_self_test(self._context.folder.path))),
         }
 
     def defect_checks(self) -> list[DoctorCheck]:

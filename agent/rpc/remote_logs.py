@@ -16,7 +16,7 @@ from agent.core.lists.daemons import ListedDaemon
 from agent.core.lists.decode_row import decode_row
 from agent.core.lists.list_spec import Row
 from agent.core.rights import FORWARDERS, OPERATE, require_max_role
-from agent.host.log_query import LogQuery, escape_controls, messages, select_lines
+from agent.host.log_query import LogQuery, messages, select_lines
 from agent.process.masking import Source, mask
 from agent.process.ticker import tick
 from agent.programs.copies.last_copies import LastCopies
@@ -31,6 +31,7 @@ from discovery.links import Link
 from discovery.member import Member
 from discovery.rpc import StreamMethod
 from discovery.swim import Swim
+from discovery.text import clean
 
 if TYPE_CHECKING:
     from agent.rpc.search_hits import Hits
@@ -196,7 +197,7 @@ class RemoteLogs:
         return [
             {
                 "at_ms": line.at_ms,
-                "line": mask(Source.UNIT_LOG, escape_controls(line.text)),
+                "line": mask(Source.UNIT_LOG, clean(line.text, escape=True)),
                 "kept_by": report.kept_by,
             }
             for line in _service_lines(report.data)

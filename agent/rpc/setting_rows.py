@@ -12,9 +12,9 @@ from agent.core.lists.config import ListedSetting
 from agent.core.quantities import duration_ms, duration_text
 from agent.core.settings import option_parsers
 from agent.core.settings.options import AGENT_OPTIONS, Option
-from agent.process.host_text import host_text
 from agent.process.masking import HIDDEN, Source, mask, mask_message
 from discovery.member import addr_text
+from discovery.text import os_text
 
 _NATS_LOGIN = re.compile(r"(?<=://).*@", re.DOTALL)
 
@@ -53,12 +53,12 @@ def _shown_item(option: Option, value: Any) -> object:
         return addr_text(value)
     if option.read is option_parsers.command:
         # Mask before quoting too, because quoting can split a secret.
-        argv = [mask_message(host_text(argument)) for argument in value]
+        argv = [mask_message(os_text(argument)) for argument in value]
         return mask_message(shlex.join(argv))
     if option.read is option_parsers.backbone:
-        return _NATS_LOGIN.sub(f"{HIDDEN}@", host_text(value))
+        return _NATS_LOGIN.sub(f"{HIDDEN}@", os_text(value))
     if isinstance(value, float) and value.is_integer():
         return int(value)
     if isinstance(value, int | float):
         return value
-    return mask(Source.SETTING, host_text(str(value)))
+    return mask(Source.SETTING, os_text(str(value)))

@@ -19,7 +19,8 @@ from agent.core.lists.problem import (
     same_row_key,
     with_reason,
 )
-from agent.core.safe_text import clean, elide, shorten
+from agent.core.safe_text import elide, shorten
+from discovery.text import clean
 from discovery.wording import counted, some_names
 
 STATES = ("running", "paused", "failed", "done", "cancelled")

@@ -8,7 +8,8 @@ from enum import IntEnum
 from typing import Any, NamedTuple
 
 from agent.core.api.lists import ListExtras, Row
-from agent.core.safe_text import clean, shorten
+from agent.core.safe_text import shorten
+from discovery.text import clean
 
 HOST_MARKER_PREFIX = "on "
 """Prefix of the severity markers that name a host."""

@@ -10,8 +10,8 @@ from agent.core.lists.daemons import HEALTHS, HOST_KINDS, AnyService, service_pr
 from agent.core.lists.list_spec import Ago, Doc, Listed, ListSpec, Mesh, Node, NodeId, R, Row
 from agent.core.lists.listing import UNPLACED, Listing, Note
 from agent.core.lists.problem import Watch
-from agent.core.safe_text import clean
 from agent.core.unanswered import Unanswered
+from discovery.text import clean
 
 STATES = ("failed", "restarting", "stopping", "starting", "running", "stopped")
 """States of a service, worst first."""

@@ -9,7 +9,7 @@ from typing import TypeVar
 import msgspec
 
 from agent.core.lists.decode_row import decode_row
-from agent.core.safe_text import clean
+from discovery.text import clean
 
 S = TypeVar("S", bound=msgspec.Struct)
 # Searching bytes for an integer is faster than for a one-byte string.

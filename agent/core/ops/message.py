@@ -44,6 +44,7 @@ from agent.core.ops.order_args import OrderArgs, OrderRef
 from agent.core.ops.secret_args import AddContact, SecretRef, SetSecret
 from agent.core.restrictions import RESTRICTIONS
 from discovery.errors import LocalError, Refused
+from discovery.text import clean
 
 A = TypeVar("A")
 
@@ -391,12 +392,12 @@ def decode_op(message: bytes) -> Op:
     try:
         decoded = msgspec.convert(fields, OpMessage)
     except msgspec.ValidationError as error:
-        raise Refused("malformed", f"not a command: {one_line_text(error)}") from error
+        raise Refused("malformed", f"not a command: {clean(error)[:120]}") from error
     verb = _find_verb(decoded)
     try:
         args = msgspec.convert(decoded.args, VERBS[verb].args)
     except msgspec.ValidationError as error:
-        raise Refused("malformed", f"{verb}: {one_line_text(error)}") from error
+        raise Refused("malformed", f"{verb}: {clean(error)[:120]}") from error
     _check_args_fit_verb(verb, args)
     return Op(decoded, verb, args)
 
@@ -447,15 +448,10 @@ def strict_object(message: bytes) -> dict[str, object]:
             message.decode(), object_pairs_hook=_reject_repeated_keys, parse_constant=_reject_constant
         )
     except (ValueError, RecursionError) as error:
-        raise Refused("malformed", f"not one UTF-8 JSON object: {one_line_text(error)}") from error
+        raise Refused("malformed", f"not one UTF-8 JSON object: {clean(error)[:120]}") from error
     if not isinstance(fields, dict):
         raise Refused("malformed", "not a JSON object")
     return fields
-
-
-def one_line_text(error: Exception) -> str:
-    """Returns an exception's message as one short printable line, because it may quote untrusted input."""
-    return "".join(c if c.isprintable() else "?" for c in str(error))[:120]
 
 
 def _reject_repeated_keys(pairs: list[tuple[str, Any]]) -> dict[str, object]:

@@ -35,6 +35,7 @@ from discovery.sshkey import (
     PublicKey,
     blob_of,
 )
+from discovery.text import clean
 
 ROLE_VARIABLE = "QD_ROLE"
 
@@ -106,7 +107,7 @@ def parse_operators(text: str) -> tuple[list[Line], list[str]]:
         try:
             lines.append(_parse_line(number, line))
         except (InvalidLine, RemoteError) as error:
-            problems.append(f"line {number}: {replace_unprintable(str(error))}; the line is ignored")
+            problems.append(f"line {number}: {clean(error, escape=True)}; the line is ignored")
     return lines, problems
 
 
@@ -127,7 +128,7 @@ def _parse_line(number: int, line: str) -> Line:
     if fields[0] not in KEY_TYPES:
         raise InvalidLine(f"not a key of a supported type ({fields[0][:40] or 'nothing'})")
     key = PublicKey.parse(blob_of(line))
-    comment = replace_unprintable(fields[2].strip())[:128] if len(fields) > 2 else ""
+    comment = clean(fields[2].strip(), escape=True)[:128] if len(fields) > 2 else ""
     parsed = Line(number, key, comment or key.fingerprint, line, raw=raw)
     for name, value in options:
         _apply_option(parsed, name, value)
@@ -330,7 +331,3 @@ def parse_sources(value: str) -> tuple[str, ...]:
                 f"from= {bare[:64]!r} is not an address, block or pattern of addresses"
             ) from error
     return tuple(patterns)
-
-
-def replace_unprintable(text: str) -> str:
-    return "".join(c if c.isprintable() else "?" for c in text)

@@ -23,7 +23,6 @@ from agent.core.ops.operator_lines import (
     Line,
     parse_operators,
     parse_sources,
-    replace_unprintable,
 )
 from agent.process.system.textfiles import decode_text
 from discovery.errors import Refused, RemoteError
@@ -36,6 +35,7 @@ from discovery.sshkey import (
     PublicKey,
     blob_of,
 )
+from discovery.text import clean
 
 logger = logging.getLogger(__name__)
 
@@ -154,7 +154,7 @@ def _authorize_with_line(
         certificate is not None and "verify-required" in certificate.critical
     )
     is_touch_waived = line.no_touch and (certificate is None or "no-touch-required" in certificate.extensions)
-    key_id = replace_unprintable(certificate.key_id)[:128] if certificate else ""
+    key_id = clean(certificate.key_id, escape=True)[:128] if certificate else ""
     return Operator(
         role=line.role,
         comment=key_id or line.comment,
@@ -302,7 +302,11 @@ class Operators:
                 file_problem = f"it belongs to another user (uid {info.st_uid})"
             elif info.st_size > FILE_MAX_BYTES:
                 file_problem = f"larger than {FILE_MAX_BYTES} bytes"
-            text = "" if file_problem else decode_text(file.read(FILE_MAX_BYTES + 1), "replace")
+            else:
+                try:
+                    text = decode_text(file.read(FILE_MAX_BYTES + 1), "replace")
+                except ValueError as error:
+                    file_problem = str(error)
         if file_problem:
             logger.debug(
                 "rejecting the operators file: mode %o, uid %s, %s bytes", mode, info.st_uid, info.st_size

@@ -21,7 +21,7 @@ from agent.mesh.access.op_interfaces import ApplyResult
 from agent.mesh.admission.invitations import Invitations
 from agent.mesh.admission.key_rotation import KeyRotation
 from agent.process import build_id
-from agent.process.event_log import wall_ms, without_controls
+from agent.process.event_log import wall_ms
 from agent.process.masking import Source, mask_last_line
 from agent.process.run_program import run_program
 from agent.process.shutdown import Shutdown
@@ -32,6 +32,7 @@ from agent.programs.reconciler.inputs import AdminOp, AdminVerb, UpdateFailed, U
 from agent.programs.reconciler.node_lifecycle import refusal
 from discovery.errors import Refused
 from discovery.lifecycle import State
+from discovery.text import clean
 from discovery.wording import counted
 
 logger = logging.getLogger(__name__)
@@ -325,5 +326,5 @@ async def _run_update_step(command: Sequence[str], timeout_s: float, description
     except OSError as error:
         raise Refused("update_failed", f"{description} can't be started: {error.strerror}") from error
     if status != 0:
-        last_line = without_controls(mask_last_line(Source.HOST_COMMAND, output, max_chars=REASON_CHARS))
+        last_line = clean(mask_last_line(Source.HOST_COMMAND, output, max_chars=REASON_CHARS))
         raise Refused("update_failed", f"{description} failed with exit {status}: {last_line or 'no output'}")

@@ -18,8 +18,6 @@ from pathlib import Path
 from typing import BinaryIO
 
 from agent.core.safe_text import elide
-from agent.host.log_query import escape_controls
-from agent.process.host_text import host_text
 from agent.process.system.cause_line import LINES_READ, cause_line
 from agent.process.system.disk_threads import (
     is_waiting,
@@ -34,6 +32,7 @@ from agent.programs.supervisor.log_line import LogLine, log_line
 from agent.programs.supervisor.log_rotation import OLD_FILE_MAX_BYTES, Rotated, data_begin, drop_hole, rotate
 from agent.programs.supervisor.log_timestamps import MARKS_MAX, FileId, LogTimestamps, timestamps_path
 from discovery.error_log import log_and_ignore
+from discovery.text import clean
 
 logger = logging.getLogger(__name__)
 
@@ -473,5 +472,5 @@ def _file_id(info: os.stat_result) -> FileId:
 
 def decode_line(at_ms: int | None, line: bytes) -> LogLine:
     """Returns a line of the file as text: escaped, masked and cut to 16 KiB."""
-    text = host_text(line[:LINE_MAX_BYTES].removesuffix(b"\r"))
-    return log_line(at_ms, escape_controls(text), is_truncated=len(line) > LINE_MAX_BYTES)
+    text = line[:LINE_MAX_BYTES].removesuffix(b"\r").decode(errors="backslashreplace")
+    return log_line(at_ms, clean(text, escape=True), is_truncated=len(line) > LINE_MAX_BYTES)

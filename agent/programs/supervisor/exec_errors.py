@@ -14,10 +14,9 @@ import struct
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from agent.host.log_query import escape_controls
-from agent.process.host_text import host_text
 from agent.process.program import Program
 from agent.process.system.path_calls import PathHangs, announce_path, call_on_path
+from discovery.text import clean, os_text
 
 HEAD_BYTES = 4096
 SHEBANG = b"#!"
@@ -54,19 +53,19 @@ def resource_error(error: OSError) -> str:
 
 async def start_error(program: Program, error: Exception) -> str:
     """Explains why a program was not started, and names the program or its directory."""
-    name = escape_controls(program.argv[0])
+    name = clean(program.argv[0], escape=True)
     cwd = program.cwd
     env = os.environ if program.env is None else program.env
     if isinstance(error, PathHangs):
-        return escape_controls(str(error))
+        return clean(error, escape=True)
     if not isinstance(error, OSError):
         return f"{name}: {error}"
 
     def explain() -> str:
         if cwd is not None and not os.path.isdir(cwd):  # noqa: PTH112 - never raises
-            return f"cwd {escape_controls(cwd)}: {directory_error(cwd, env)}"
+            return f"cwd {clean(cwd, escape=True)}: {directory_error(cwd, env)}"
         if cwd is not None and error.filename == cwd:
-            return f"cwd {escape_controls(cwd)}: {error.strerror}"
+            return f"cwd {clean(cwd, escape=True)}: {error.strerror}"
         return f"{name}: {exec_error(program.argv, env, cwd, error)}"
 
     try:
@@ -77,7 +76,7 @@ async def start_error(program: Program, error: Exception) -> str:
 
 def exec_error(command: Sequence[str], env: Mapping[str, str], cwd: str | None, error: OSError) -> str:
     """Explains the error of a command that the system refused to execute."""
-    return host_text(_explain(command, env, cwd, error))
+    return os_text(_explain(command, env, cwd, error))
 
 
 def _explain(command: Sequence[str], env: Mapping[str, str], cwd: str | None, error: OSError) -> str:
@@ -102,11 +101,11 @@ def failure_hint(command: Sequence[str], env: Mapping[str, str], cwd: str | None
     """
     for arg in command[1:]:
         if arg.startswith("~/"):
-            return f"`~` is not expanded in `{escape_controls(arg)}`; {_full_path_hint(arg, env)}"
+            return f"`~` is not expanded in `{clean(arg, escape=True)}`; {_full_path_hint(arg, env)}"
     for arg in command:
         announce_path(Path(cwd or ".") / arg)
         if _first_line(_read_head(Path(cwd or ".") / arg)).endswith(b"\r"):
-            return f"{escape_controls(arg)} has Windows line endings; save it with Unix line endings"
+            return f"{clean(arg, escape=True)} has Windows line endings; save it with Unix line endings"
     return ""
 
 
@@ -134,11 +133,11 @@ def _explain_missing(program: str, env: Mapping[str, str], system_error: str) ->
     except ValueError:
         argv = program.split()
     if len(argv) > 1:
-        listed = ", ".join(f'"{escape_controls(arg)}"' for arg in argv)
+        listed = ", ".join(f'"{clean(arg, escape=True)}"' for arg in argv)
         return f"no program has this name; `command` is a list of arguments: [{listed}]"
     if "/" in program:
         return system_error
-    folders = escape_controls(":".join(os.get_exec_path(env)))
+    folders = clean(":".join(os.get_exec_path(env)), escape=True)
     return f"{system_error}: not in PATH ({folders}); install it or use its full path"
 
 
@@ -146,17 +145,17 @@ def _full_path_hint(arg: str, env: Mapping[str, str]) -> str:
     home = env.get("HOME")
     if home is None or not arg.startswith("~/"):
         return "use the full path"
-    return f"write {escape_controls(home.rstrip('/') + arg[1:])}"
+    return f"write {clean(home.rstrip('/') + arg[1:], escape=True)}"
 
 
 def _explain_permission(path: Path) -> str:
     if not path.stat().st_mode & 0o111:
-        return f"it is not executable: chmod +x {escape_controls(str(path))}"
+        return f"it is not executable: chmod +x {clean(path, escape=True)}"
     if os.statvfs(path).f_flag & os.ST_NOEXEC:
         return "its file system is mounted `noexec`"
     interpreter = _interpreter(_read_head(path))
     if interpreter and not os.access(interpreter, os.X_OK):
-        return f"its interpreter {escape_controls(interpreter)} is not executable"
+        return f"its interpreter {clean(interpreter, escape=True)} is not executable"
     return "the daemon's user may not execute it"
 
 
@@ -171,9 +170,7 @@ def _explain_format(path: Path) -> str:
         interpreter = _interpreter(head)
         if not interpreter:
             return "its first line names no interpreter"
-        return (
-            f"its interpreter {escape_controls(interpreter)} is missing; install it or correct the first line"
-        )
+        return f"its interpreter {clean(interpreter, escape=True)} is missing; install it or correct the first line"
     if head.startswith(BOM + SHEBANG):
         return "begins with a byte-order mark; save it without"
     if not head:
@@ -192,7 +189,7 @@ def _explain_elf(head: bytes) -> str:
     except struct.error:
         return "is incomplete"
     if loader and not Path(loader).exists():
-        return f"is built for {built_for} and needs a loader that is missing: {escape_controls(loader)}"
+        return f"is built for {built_for} and needs a loader that is missing: {clean(loader, escape=True)}"
     return f"is built for {built_for}; this host is {platform.machine()}"
 
 

@@ -8,11 +8,11 @@ from typing import NamedTuple
 
 import msgspec
 
-from agent.host.log_query import escape_controls
 from agent.process.process_id import UNKNOWN_END, ProcessEnd, signal_name
 from agent.process.system.full_disk import FullDisk
 from agent.programs.reconciler.inputs import DaemonLifecycle
 from agent.programs.supervisor.run_files import RunFile
+from discovery.text import clean
 
 CLEAN_END = ProcessEnd(0, None)
 
@@ -44,7 +44,7 @@ def explain_exit(run: RunFile, end: ProcessEnd, context: ExitContext) -> DaemonL
         reason = f"killed: it was still running {after_s:.3g} s after its {run.spec.stop_signal}"
         return DaemonLifecycle(run.daemon, "killed", reason=reason)
     if context.background:
-        programs = escape_controls(context.background)
+        programs = clean(context.background, escape=True)
         reason = (
             f"went into the background: {programs} kept running and had to be stopped; run it in "
             f"the foreground"

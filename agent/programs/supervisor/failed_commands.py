@@ -14,12 +14,11 @@ import msgspec
 
 from agent.core.ops.message import is_op_id
 from agent.core.rights import COMMAND_LOG_PREFIX
-from agent.host.log_query import escape_controls
-from agent.process.host_text import host_text
 from agent.process.masking import Source, mask
 from agent.process.system.disk_threads import write_later
 from agent.process.system.small_files import write_file
 from discovery.error_log import log_and_ignore
+from discovery.text import clean
 
 logger = logging.getLogger(__name__)
 
@@ -35,9 +34,11 @@ BYTES_MAX = 16 * 2**10
 
 def save_output(node_folder: Path, op_id: str, output: bytes) -> None:
     """Saves the masked tail of a command's output. Ignores disk errors, because the command is audited anyway."""
-    masked = mask(Source.FAILED_COMMAND, host_text(output))
+    masked = mask(Source.FAILED_COMMAND, output.decode(errors="backslashreplace"))
     tail = masked.encode()[-BYTES_MAX:]
-    lines = [escape_controls(host_text(line)) for line in tail.splitlines()[-LINES_MAX:]]
+    lines = [
+        clean(line.decode(errors="backslashreplace"), escape=True) for line in tail.splitlines()[-LINES_MAX:]
+    ]
     if not lines:
         return
     with log_and_ignore(logger, "saving a failed command's output", OSError):

@@ -12,11 +12,11 @@ from collections.abc import Callable, Mapping
 
 from agent.core.daemon_health import HEALTHY_CONDITION, Condition, DaemonHealth
 from agent.core.ops.endpoint import parse_endpoint
-from agent.host.log_query import escape_controls
 from agent.programs.reconciler.actions import DispatchError
 from agent.programs.supervisor.launch import run_command
 from agent.spec.spec_file import DaemonSpec, HealthCheck
 from discovery.errors import LocalError
+from discovery.text import clean
 
 FIRST_CHECK_S = 1.0
 """Delay before the first check, unless the check's interval is shorter."""
@@ -79,7 +79,7 @@ async def _check_address(check: HealthCheck) -> str:
     try:
         endpoint = parse_endpoint(check.tcp or check.http or "")
     except LocalError as error:
-        return f"{kind} check: {escape_controls(str(error))}"
+        return f"{kind} check: {clean(error, escape=True)}"
     outcome = await probe(endpoint, check.timeout_s)
     if outcome.ok:
         return ""

@@ -10,7 +10,6 @@ import signal
 import sys
 from collections.abc import Mapping, Sequence
 
-from agent.host.log_query import escape_controls
 from agent.process.masking import Source, mask_last_line
 from agent.process.process_id import ProcessEnd
 from agent.process.program import Account, Program
@@ -18,6 +17,7 @@ from agent.process.run_program import START_ERRORS, Child, run_to_end, start_pro
 from agent.programs.reconciler.actions import DispatchError
 from agent.programs.supervisor.exec_errors import start_error
 from agent.spec.spec_file import DaemonSpec
+from discovery.text import clean
 
 WITHHELD = re.compile(
     r"QD_.*|SSH_(AUTH_SOCK|AGENT_PID|CONNECTION|CLIENT|TTY|ORIGINAL_COMMAND)|SUDO_.*"
@@ -100,7 +100,7 @@ def _find_user(spec: DaemonSpec) -> pwd.struct_passwd | None:
         return pwd.getpwnam(spec.user)
     except KeyError:
         raise DispatchError(
-            f"user {escape_controls(spec.user)}: not known on this host; create it there"
+            f"user {clean(spec.user, escape=True)}: not known on this host; create it there"
         ) from None
 
 
@@ -114,7 +114,7 @@ def signal_by_name(name: str) -> signal.Signals:
     try:
         return signal.Signals[name]
     except KeyError:
-        raise DispatchError(f"signal {escape_controls(name)}: not known on this host") from None
+        raise DispatchError(f"signal {clean(name, escape=True)}: not known on this host") from None
 
 
 async def launch(spec: DaemonSpec, env: Mapping[str, str], output: int) -> Child:
@@ -149,4 +149,4 @@ async def run_command(
         return None, ""
     except START_ERRORS as error:
         raise DispatchError(await start_error(program, error)) from error
-    return end, escape_controls(mask_last_line(Source.DAEMON_COMMAND, output, max_chars=LINE_MAX_CHARS))
+    return end, clean(mask_last_line(Source.DAEMON_COMMAND, output, max_chars=LINE_MAX_CHARS), escape=True)

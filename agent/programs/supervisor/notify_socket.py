@@ -19,10 +19,9 @@ from collections.abc import Callable
 import msgspec
 
 from agent.core.daemon_health import DaemonHealth
-from agent.process.event_log import without_controls
-from agent.process.host_text import host_text
 from agent.process.masking import Masked, Source, mask
 from agent.process.sd_notify import abstract_address
+from discovery.text import clean
 
 DATAGRAM_MAX_BYTES = 4096
 STATUS_MAX = 256
@@ -72,7 +71,7 @@ def parse(data: bytes) -> tuple[Notification, int]:
     """
     fields: dict[str, object] = {}
     invalid = 0
-    for line in host_text(data).split("\n"):
+    for line in data.decode(errors="backslashreplace").split("\n"):
         if not line:
             continue
         name, equals, value = line.partition("=")
@@ -92,7 +91,7 @@ def parse(data: bytes) -> tuple[Notification, int]:
                 case "WATCHDOG":
                     fields["watchdog_trigger"] = value == "trigger"
                 case "STATUS":
-                    fields["status"] = _safe_text(value)[:STATUS_MAX]
+                    fields["status"] = _masked_status(value)[:STATUS_MAX]
                 case "MAINPID":
                     fields["main_pid"] = _parse_positive(value, 2**31 - 1)
                 case "EXTEND_TIMEOUT_USEC":
@@ -103,7 +102,10 @@ def parse(data: bytes) -> tuple[Notification, int]:
                     fields["error_number"] = _parse_positive(value, ERRNO_MAX)
                 case "X_QD_HEALTH":
                     health, _, reason = value.partition(":")
-                    fields["health"] = (DaemonHealth(health.strip()), _safe_text(reason).strip()[:REASON_MAX])
+                    fields["health"] = (
+                        DaemonHealth(health.strip()),
+                        _masked_status(reason).strip()[:REASON_MAX],
+                    )
                 case "X_QD_SATURATION":
                     saturation = float(value)
                     if math.isnan(saturation):
@@ -114,15 +116,15 @@ def parse(data: bytes) -> tuple[Notification, int]:
                 case "X_QD_SNAPSHOT" if value == "saved":  # Masking must not alter this keyword.
                     fields["snapshot"] = value
                 case "X_QD_SNAPSHOT":
-                    fields["snapshot"] = _safe_text(value).strip()[:REASON_MAX]
+                    fields["snapshot"] = _masked_status(value).strip()[:REASON_MAX]
         except ValueError:
             invalid += 1
     return Notification(**fields), invalid  # type: ignore[arg-type]
 
 
-def _safe_text(text: str) -> Masked:
+def _masked_status(text: str) -> Masked:
     """Masks secrets and removes control characters, because a daemon's status is shown to all roles and in alerts."""
-    return mask(Source.DAEMON_STATUS, without_controls(text))
+    return mask(Source.DAEMON_STATUS, clean(text))
 
 
 def _parse_positive(text: str, maximum: int) -> int:

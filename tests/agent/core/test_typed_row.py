@@ -10,7 +10,7 @@ from agent.core.lists.checks import ListedCheck
 from agent.core.lists.daemons import AnyService
 from agent.core.lists.nodes import ListedNode, decode_node
 from agent.core.lists.typed_row import typed_row
-from agent.core.safe_text import clean
+from discovery.text import clean
 
 JUNK = st.recursive(
     st.none() | st.booleans() | st.integers() | st.floats() | st.text() | st.binary(),

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from agent.exec.change_store import Change, ChangeStore
-from agent.process.host_text import host_text
 from agent.process.system.deadline import Clocks, Deadline
 from agent.process.system.file_access import access_of
+from discovery.text import os_text
 
 NEW = b"new"
 
@@ -19,7 +19,7 @@ NEW = b"new"
 def stored_change(store: ChangeStore, path: Path, op_id: str = "01A") -> Change:
     """Replaces the file as a copy does, and returns the stored change."""
     deadline = Deadline.after(60_000, Clocks.read())
-    change = Change(op_id, "k3f9", "copy", host_text(path), "ops1", "SHA256:x", 1, deadline)
+    change = Change(op_id, "k3f9", "copy", os_text(path), "ops1", "SHA256:x", 1, deadline)
     change = store.back_up_file(change, path, hashlib.sha256(NEW).hexdigest())
     replace_file(path)
     return change

@@ -35,10 +35,15 @@ def test_file_changed_is_read_again_at_once(file: Path) -> None:
 
 def test_file_saved_by_windows_lets_the_same_in(file: Path) -> None:
     text = f'environment="QD_ROLE=operate" {KEY} Büro\r\n'
-    for encoding in ("utf-8-sig", "utf-16"):
-        file.write_bytes(text.encode(encoding))
-        found = Operators(file).authorize_key(blob_of(KEY), None, NOW_MS)
-        assert (found.role, found.comment) == ("operate", "Büro")
+    file.write_bytes(text.encode("utf-8-sig"))
+    found = Operators(file).authorize_key(blob_of(KEY), None, NOW_MS)
+    assert (found.role, found.comment) == ("operate", "Büro")
+
+
+def test_file_in_utf16_is_reported_once(file: Path) -> None:
+    file.write_bytes(f"{KEY} ops1\n".encode("UTF-16"))
+    (problem,) = Operators(file).problems
+    assert "not UTF-8" in problem and "iconv" in problem
 
 
 def test_problems_are_told_before_any_key_was_asked_for(file: Path) -> None:

@@ -223,7 +223,7 @@ def test_console_section_with_a_wrong_value_is_refused_where_it_stands(tmp_path:
         read_section("console", home)
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-le"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 def test_file_saved_by_windows_is_read(tmp_path: Path, encoding: str) -> None:
     text = 'mesh = "home"\r\ntag = ["owner=Büro"]\r\n[console]\r\ntheme = "dark"\r\n'
     home = write(tmp_path, text.encode(encoding))

@@ -12,19 +12,19 @@ from pathlib import Path
 
 import pytest
 
-from agent.host.log_query import escape_controls
 from agent.programs.supervisor import daemon_log as logs
 from agent.programs.supervisor import log_rotation
 from agent.programs.supervisor.daemon_log import DaemonLog
 from agent.programs.supervisor.log_line import LogLine
 from agent.programs.supervisor.log_rotation import COLLAPSE_RANGE, PUNCH_HOLE, Rotated, data_begin, rotate
+from discovery.text import clean
 from tests.agent.programs.supervisor.supervisor_fixture import sh, supervised
 from tests.waiting import async_wait_until
 
 
 def test_log_line_with_control_characters_is_escaped() -> None:
-    assert escape_controls("plain ünïcode 日本") == "plain ünïcode 日本"
-    assert escape_controls("a\x1b[2J\tb\u202e\x07") == "a\\x1b[2J    b\\u202e\\x07"
+    assert clean("plain ünïcode 日本", escape=True) == "plain ünïcode 日本"
+    assert clean("a\x1b[2J\tb\u202e\x07", escape=True) == "a\\x1b[2J    b\\u202e\\x07"
 
 
 def test_cause_is_the_line_that_says_most_without_colours(tmp_path: Path) -> None:
