@@ -5,12 +5,14 @@ from __future__ import annotations
 import re
 from decimal import Decimal
 
+from discovery.time_units import DAY_MS, HOUR_MS, MINUTE_MS
+
 KEEP_BYTES_MIN = 1 << 20
 KEEP_BYTES_MAX = 1 << 50
-KEEP_MS_MIN = 60_000
-KEEP_MS_MAX = 3650 * 86_400_000
+KEEP_MS_MIN = MINUTE_MS
+KEEP_MS_MAX = 3650 * DAY_MS
 SUFFIXES = {"K": 1 << 10, "M": 1 << 20, "G": 1 << 30, "T": 1 << 40}
-UNIT_MS = {"ms": 1, "s": 1000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
+UNIT_MS = {"ms": 1, "s": 1000, "m": MINUTE_MS, "h": HOUR_MS, "d": DAY_MS}
 YEAR_MS = 366 * UNIT_MS["d"]
 DEADLINE_MAX_MS = 7 * UNIT_MS["d"]
 """The longest deadline that nodes accept for a command."""

@@ -102,7 +102,7 @@ RIGHTS: dict[str, Right] = {
     # Lists, and each node's share of them.
     **{method: right for spec in LISTS.values() for method, right in _list_rights(spec).items()},
     **_each(Right(READERS), "past", "history", "search", "unsendable", "alert_rules"),
-    **_each(Right(FORWARDERS), "dead_failures", "own_past", "own_history", "own_search"),
+    **_each(Right(FORWARDERS), "own_past", "own_history", "own_search"),
     "service_history": Right(READERS),
     "own_service_history": Right(FORWARDERS, OPERATE),
     "own_alerts": Right(FORWARDERS, OPERATE),

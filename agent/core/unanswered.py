@@ -1,4 +1,4 @@
-"""Tracks the nodes that are missing from a multi-node response, by cause: no response, too old, or refused."""
+"""Tracks the nodes that are missing from a multi-node response, by cause: no response, another version, or refused."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import TypedDict
 
 from discovery.errors import Refused
-from discovery.levels import too_old
+from discovery.versions import other_version
 from discovery.wording import counted
 
 REASON_CHARS = 200
@@ -47,8 +47,8 @@ class UnansweredFields(TypedDict, total=False):
 class Unanswered:
     """The names of the nodes that returned no data for a multi-node request, grouped by cause.
 
-    `silent` nodes sent no valid response, `old` nodes run a version that is too old, and `refused` nodes rejected the
-    request.
+    `silent` nodes sent no valid response, `old` nodes run a version that lacks the method, and `refused` nodes rejected
+    the request.
     """
 
     silent: set[str] = field(default_factory=set)
@@ -63,14 +63,10 @@ class Unanswered:
         refused = {name: refusal for name, refusal in self.refused.items() if name not in names}
         return Unanswered(self.silent.difference(names), self.old.difference(names), refused)
 
-    def fields(self, *, old_is_silent: bool = True) -> UnansweredFields:
-        """Encodes the nodes that returned no data as fields of an RPC response.
-
-        The field `silent` lists all of these nodes, whatever the cause, because clients up to 0.3.0 read only that
-        field. With `old_is_silent=False`, it omits the nodes whose version is too old.
-        """
+    def fields(self) -> UnansweredFields:
+        """Encodes the nodes that returned no data as fields of an RPC response. `silent` lists them all."""
         return {
-            "silent": [name for name in self.names if old_is_silent or name not in self.old],
+            "silent": self.names,
             "old_builds": sorted(self.old),
             "refused": [
                 {"node": name, "code": refusal.code, "reason": refusal.sentence[:REASON_CHARS]}
@@ -112,4 +108,4 @@ class Unanswered:
         for name, refusal in sorted(self.refused.items()):
             by_cause.setdefault(f"{refusal.sentence} ({refusal.code})", []).append(name)
         lines += [f"{', '.join(names)} refused: {cause}" for cause, names in by_cause.items()]
-        return [*lines, too_old(*self.old)] if self.old else lines
+        return [*lines, other_version(*self.old)] if self.old else lines

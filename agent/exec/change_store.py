@@ -65,7 +65,7 @@ class Change(msgspec.Struct, frozen=True):
     more: bool = False
     """True if further files of the same command followed."""
     number: int = 0
-    """Sequence number on this host, which is independent of the clock. 0 if the change was stored by 0.3.0."""
+    """Sequence number on this host, which is independent of the clock."""
     ways_in: tuple[AccessAddress, ...] = ()
     """Addresses of this host that the operator's machine could connect to before the change."""
     witness: Witness | None = None

@@ -53,7 +53,6 @@ from agent.rpc.forward import Forwarder
 from discovery.error_log import log_error
 from discovery.errors import QuarterdeckError, Refused, RemoteError, Unreachable
 from discovery.identity import id_text
-from discovery.levels import too_old
 from discovery.links import Handler, Link
 from discovery.member import Member
 from discovery.rpc import Empty, StreamMethod
@@ -493,13 +492,6 @@ class ExecSessions:
             raise Unreachable(
                 f"{name}: did not start within {START_TIMEOUT_S:g} s", maybe_arrived=True
             ) from error
-        except Refused as error:
-            if error.code != "unknown_method":
-                raise
-            logger.debug("%s is too old for the method %s", name, method.name)
-            outdated = Refused("old_build", too_old(name))
-            self._processor.record_refused_op(outdated, message, signature, method.name, target_id)
-            raise outdated from error
 
 
 async def _open_target(args: CopyArgs, before_replace: Callable[[Path], None]) -> FileWrite:

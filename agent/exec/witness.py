@@ -22,7 +22,6 @@ from agent.mesh.network.banner_check import (
 )
 from discovery.errors import Refused, RemoteError
 from discovery.identity import id_text
-from discovery.levels import NEW_CONNECTIONS, supports
 from discovery.links import Link
 from discovery.member import Member
 from discovery.swim import Swim
@@ -64,11 +63,7 @@ class Witnesses:
         Nodes on other machines are preferred.
         """
         machine = self._swim.local.record.host
-        candidates = [
-            member
-            for member in self._fanout.live_members()
-            if member.record.is_host and supports(member.record, NEW_CONNECTIONS)
-        ]
+        candidates = [member for member in self._fanout.live_members() if member.record.is_host]
         candidates = [member for member in candidates if member.record.host != machine] or candidates
         candidates.sort(key=lambda member: (member.rtt_s is None, member.rtt_s))
         witnesses = await self._request_tests(candidates[:CANDIDATES_MAX], self._ssh_port, again=False)

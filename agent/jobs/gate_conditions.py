@@ -67,7 +67,7 @@ class UnmetCondition(NamedTuple):
 
     @property
     def is_read_failure(self) -> bool:
-        # This isn't a field, because hosts of other versions decode these tuples.
+        # This isn't a field, because the previous release decodes these tuples by their length.
         return self.detail.startswith(NOT_READ)
 
 

@@ -18,7 +18,7 @@ from discovery.errors import Refused
 
 COMMAND_TIMEOUT_S = 60.0
 NEED_TIMEOUT_S = 300.0
-_REBOOT_NEED = Reader("agent.host.patches.reboot_need:find_reboot_reason", str, str)
+_REBOOT_NEED = Reader("agent.patches.reboot_need:find_reboot_reason", str, str)
 
 
 async def find_reboot_command(configured: Sequence[str]) -> Sequence[str]:

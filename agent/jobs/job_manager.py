@@ -55,6 +55,7 @@ from discovery.identity import id_text, node_id
 from discovery.lifecycle import State
 from discovery.member import Member
 from discovery.swim import Swim
+from discovery.time_units import MINUTE_S
 
 if TYPE_CHECKING:  # loaded when this host begins a turn
     from agent.jobs.gate_conditions import UnmetCondition
@@ -365,7 +366,7 @@ class JobManager:
                 absent_since = self._absent_since.setdefault(host, now)
                 if now - absent_since > AWAY_S:
                     await self._report_unreachable(
-                        progress.steps[host], f"not back after {AWAY_S / 60:g} minutes"
+                        progress.steps[host], f"not back after {AWAY_S / MINUTE_S:g} minutes"
                     )
         for host in next_hosts(job, progress, wall_ms()):
             if (job_id, host) not in self._beginning:
@@ -432,6 +433,7 @@ class JobManager:
             reason=reason[:REASON_CHARS],
             attempt=attempt,
             away=may_skip and host not in self.present(),
+            turn_ms=0,
             began_ms=now_ms,
             at_ms=now_ms,
         )

@@ -18,6 +18,7 @@ from agent.chain.admin.admin_state import Job
 from agent.chain.hlc import Position
 from agent.core.ops.job_args import HostId, JobId, ShortText
 from discovery.identity import id_text
+from discovery.time_units import DAY_MS, HOUR_MS
 
 logger = logging.getLogger(__name__)
 
@@ -31,10 +32,10 @@ OUTPUT_CHARS = 2_000
 PACKAGES_CHARS = 300
 SOURCES_MAX = 16
 IMAGES_MAX = 500
-TURN_MS = 3_600_000
+TURN_MS = HOUR_MS
 """Longest time for which a job mutes the alerts of a host that is running the job."""
 CLOCKS_APART_MS = 120_000
-RETRY_MS = 24 * 3_600_000
+RETRY_MS = DAY_MS
 """Time after an operator's retry in which the host may still begin, even past the job's deadline."""
 
 
@@ -85,8 +86,8 @@ class HostStep(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """True if the coordinator found the host offline when a scheduled patch job reached the host."""
     drained: bool = False
     rebooted: bool = False
-    turn_ms: Annotated[int, Meta(ge=0, le=2**53)] | None = None
-    """The host's working time since its drain or command began, excluding blocked time. None from 0.4.0 hosts."""
+    turn_ms: Annotated[int, Meta(ge=0, le=2**53)]
+    """The host's working time since its drain or command began, excluding blocked time."""
     waits: bool = False
     """True while the host waits for a package manager, a shutdown inhibitor or a running task."""
     began_ms: Annotated[int, Meta(ge=0, le=2**53)]
@@ -282,11 +283,10 @@ def turn_ms(job: Job, progress: Progress, host: str, now_ms: int) -> int:
     if step.stage in ("begin", "done"):
         return 0
     at_ms = max(step.at_ms, progress.recorded_ms.get(host, 0))
-    before_ms = max(0, step.at_ms - step.began_ms) if step.turn_ms is None else step.turn_ms
     if at_ms > now_ms + CLOCKS_APART_MS:
         # The host's clock is ahead, so use the job's age as an upper bound.
-        return max(before_ms, now_ms - max(job.at_ms, job.retried_at_ms))
-    return before_ms + (0 if step.waits else max(0, now_ms - at_ms))
+        return max(step.turn_ms, now_ms - max(job.at_ms, job.retried_at_ms))
+    return step.turn_ms + (0 if step.waits else max(0, now_ms - at_ms))
 
 
 def mute_limit_ms(job: Job) -> int:

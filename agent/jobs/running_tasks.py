@@ -32,6 +32,7 @@ from agent.host.services.systemd.systemd_dbus import SystemdConnection, UnitRow,
 from agent.host.services.systemd.unit_details import is_repeating
 from agent.jobs.ssh_commands import SshCommands
 from discovery.errors import Refused, Unreachable
+from discovery.time_units import DAY_MS
 
 logger = logging.getLogger(__name__)
 
@@ -43,7 +44,7 @@ INTERRUPTIBLE_UNITS = (
 )
 CRON = frozenset({"cron", "crond"})
 SCHEDULERS = CRON | {"anacron", "atd"}
-DAEMON_AGE_MS = 24 * 3_600_000
+DAEMON_AGE_MS = DAY_MS
 """Age from which a cron job, or a timer's service that is no oneshot, counts as a daemon."""
 CRON_START_MS = 3_000
 """A job that cron starts within this time of cron's own start counts as an `@reboot` entry."""

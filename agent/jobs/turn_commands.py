@@ -23,11 +23,12 @@ from agent.process.system.disk_threads import run_on_disk
 from discovery.error_log import log_and_ignore
 from discovery.errors import Refused
 from discovery.text import clean
+from discovery.time_units import HOUR_S
 from discovery.wording import span_text
 
 logger = logging.getLogger(__name__)
 
-DOWNLOAD_S = 3 * 3600.0
+DOWNLOAD_S = 3 * HOUR_S
 """Timeout for downloading package lists and packages. apt itself never gives up on a server that trickles data."""
 OUTPUT_LINES = 20
 LINE_CHARS = 300

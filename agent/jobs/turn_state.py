@@ -15,16 +15,13 @@ from discovery.error_log import log_and_ignore
 
 logger = logging.getLogger(__name__)
 
-STATE_FILE = "round.json"  # released versions stored this name
+STATE_FILE = "round.json"
 COMMAND_FOLDER = "command"
 Result = Literal["done", "timed_out", "refused", "unreachable"]
 
 
 class TurnState(msgspec.Struct, kw_only=True):
-    """Progress of this host in one rolling job, as stored on disk.
-
-    Every field added after version 0.3.0 needs a default, so that older files can still be read.
-    """
+    """Progress of this host in one rolling job, as stored on disk. A new field needs a default."""
 
     job: str
     began_ms: int

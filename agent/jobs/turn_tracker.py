@@ -29,6 +29,7 @@ from agent.process.event_log import wall_ms
 from agent.process.system.disk_threads import write_in_order
 from agent.process.system.small_files import sync_folder, write_file
 from discovery.identity import id_text
+from discovery.time_units import HOUR_S
 from discovery.wording import some_names, span_text
 
 logger = logging.getLogger(__name__)
@@ -37,7 +38,7 @@ POLL_S = 0.25
 """Polling interval during the first REPORT_WAIT_S seconds of a wait."""
 SLOW_POLL_S = 1.0
 """Polling interval for long waits."""
-BLOCKED_S = 3600.0
+BLOCKED_S = HOUR_S
 """Longest wait for package managers, shutdown inhibitors and running tasks to finish."""
 REPORT_WAIT_S = 10.0
 """Interval at which a waiting host reports what it is waiting for."""

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Protocol
 
-from agent.migrations import alert_records, peer_addresses, records
+from agent.migrations import alert_records, job_steps, peer_addresses, records
 from agent.migrations.rewrite import MALFORMED
 from discovery.error_log import log_and_continue, log_and_ignore
 
@@ -27,6 +27,7 @@ RECORD_STEPS: dict[str, Callable[[dict[str, Any]], None]] = {
     "alerts": alert_records.upgrade_alerts,
     "admin.op": records.pin_meaning,
     "control.result": records.add_exit_status,
+    "job.step": job_steps.add_turn_time,
     "node.loads": records.add_coverage_masks,
 }
 """The step for each kind of record. A step changes the decoded body in place, and leaves a current body as it is."""

@@ -163,7 +163,3 @@ class EngineRuntime:
         for task in self._tasks:
             if not task.get_loop().is_closed():
                 task.get_loop().call_soon_threadsafe(task.cancel)
-
-
-MeshOsRuntime = EngineRuntime
-"""The name of the class in 0.1.0 and 0.2.0."""

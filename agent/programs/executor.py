@@ -57,7 +57,7 @@ def journal_outcomes(journal: Any, wall_ms: Callable[[], int] = wall_ms) -> Outc
 class Executor:
     """Queues actions (`submit`) and executes them (`run`).
 
-    `tell` receives each outcome as an event, and `keep` stores it. Both parameters keep their released names.
+    `tell` receives each outcome as an event, and `keep` stores it.
     """
 
     def __init__(

@@ -75,7 +75,7 @@ class HostFailures:
         """Returns this host's rows for `qd failures`, or none if another node reports for this host.
 
         `recovered` includes past failures of services that have since recovered, and the failures of guests. Alert
-        rules and older nodes get neither.
+        rules get neither.
         """
         is_reporter = self._failed_services.is_reporter()
         events = self._events.rows() if is_reporter else []

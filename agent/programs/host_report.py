@@ -92,7 +92,7 @@ class HostReport(msgspec.Struct, frozen=True, kw_only=True):
     lines: list[ReportedLine] = []
     """Last lines of failed services and errors of the kernel, oldest first."""
     services: list[ReportedService] | None = None
-    """Units and containers that aren't stopped, problems first. None if unknown, as before 0.7.0."""
+    """Units and containers that aren't stopped, problems first. None if unknown."""
     failures: list[ReportedFailure] | None = None
     """The newest failures of the host, oldest first. Those of the agent and its daemons are in the node's chain."""
 

@@ -62,6 +62,7 @@ from discovery.lifecycle import Evidence
 from discovery.member import addr_text
 from discovery.sshsig import SignerKey
 from discovery.swim import Swim
+from discovery.time_units import DAY_S
 from discovery.wording import some_names
 
 if TYPE_CHECKING:
@@ -74,7 +75,7 @@ COMMIT_WAIT_S = 1.5
 LAST_RESULT_WAIT_S = 0.3
 FOLD_EVERY_S = 5.0
 SAVE_EVERY_S = 60.0
-DEAD_NODE_TTL_S = 24 * 3600.0
+DEAD_NODE_TTL_S = DAY_S
 NODE_ID = re.compile(r"\b[0-9a-f]{16}\b")
 GENESIS = "genesis roster"
 """Key for the hash of the mesh's initial operator list in a push/pull message. Chain names are keys there too."""

@@ -10,7 +10,6 @@ from agent.core.lists.listing import AWAY, Listing
 from agent.core.lists.operators import ADDED, COPIED, MESH, ListedOperator, roster_lines
 from agent.core.ops.message import role_suffices
 from agent.mesh.access.key_policy import has_admin
-from discovery.wording import some_names
 
 
 def access_checks(listing: Listing[ListedOperator], spec: Spec | None, now_ms: int) -> list[DoctorCheck]:
@@ -29,11 +28,6 @@ def access_checks(listing: Listing[ListedOperator], spec: Spec | None, now_ms: i
             f"the active spec was applied by {spec.by}, whose key is revoked, and its programs still run; review it "
             "with `qd specs`, then apply it again or restore an earlier one"
         )
-    if listing.missing.old:
-        names = some_names(sorted(listing.missing.old))
-        warnings.append(
-            f"{names}: an older version may accept keys that aren't listed; upgrade with `qd deploy`"
-        )
     checks = [_check(False, text) for text in failures]
     checks += [_check(None, text) for text in warnings]
     return checks or [_check(True, "the responding hosts accept only the keys in `qd operators --all`")]
@@ -43,8 +37,8 @@ def _copied_key_failures(keys: Sequence[ListedOperator]) -> Iterator[str]:
     for key in keys:
         if key.source == COPIED:
             yield (
-                f"{key.node} accepts {key.comment} ({key.fingerprint}) as {key.role}, and an earlier version may have "
-                f"copied that key from another machine; in authorized_operators on {key.node}, delete the key's line, "
+                f"{key.node} accepts {key.comment} ({key.fingerprint}) as {key.role}, and that key may have been "
+                f"copied from another machine; in authorized_operators on {key.node}, delete the key's line, "
                 "or delete the comment above it to keep the key"
             )
 

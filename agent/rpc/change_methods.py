@@ -35,16 +35,15 @@ from agent.rpc.lists import Lists
 from agent.rpc.load_history import copied_feeds, departed_feeds
 from agent.rpc.spec_methods import stored_spec
 from discovery.identity import id_text
-from discovery.levels import SKIPPED_CHANGES, supports
 from discovery.member import Member
 from discovery.swim import Swim
+from discovery.time_units import DAY_MS
 
 if TYPE_CHECKING:
     from agent.host.services.systemd.unit_sources import FailedUnitSources
 
 logger = logging.getLogger(__name__)
 
-DAY_MS = 24 * 3_600_000
 RETENTION_MS = 30 * DAY_MS
 SCAN_TIMEOUT_S = 2.0
 COPY_TIMEOUT_S = 3.0
@@ -111,14 +110,8 @@ class ChangeMethods:
         """Returns the changes of all nodes of this mesh, or of the selected ones, oldest first."""
         query = msgspec.structs.replace(query, since_ms=_since_ms(query))
         members = members_with_journals(self._context.id, self._fanout.live_members(), query.nodes)
-        outdated = [
-            member for member in members if query.skip and not supports(member.record, SKIPPED_CHANGES)
-        ]
-        listing = await self._lists.ask(
-            CHANGES, query, [member for member in members if member not in outdated]
-        )
+        listing = await self._lists.ask(CHANGES, query, members)
         listing.rows = _without_redacted_duplicates(listing.rows)
-        listing.missing.old.update(member.record.name for member in outdated)
         spec_rows = [] if query.skip else self.spec_rows(query)  # specs appear only on the first page
         listing.rows = sorted(listing.rows[::-1] + spec_rows, key=time_of)
         return listing

@@ -10,7 +10,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 import msgspec
 
 from agent.context.node_context import NodeContext
-from agent.core.api.lists import DEAD_FAILURES, OwnExtras, OwnListResponse
+from agent.core.api.lists import OwnExtras
 from agent.core.api.past import OWN_PAST, PAST, OwnPastResponse, PastFrame, PastRequest, PastSpan
 from agent.core.lists.changes import RelatedChange
 from agent.core.lists.daemons import DAEMONS
@@ -19,21 +19,19 @@ from agent.core.lists.failures import FAILURES, ListedFailure
 from agent.core.lists.list_spec import ListSpec, Row
 from agent.core.lists.listing import AWAY, ROWS_PER_NODE, UNPLACED, Listing, Note, Query, Report
 from agent.core.lists.services import SERVICES
-from agent.core.rights import role_of
 from agent.host.changes.hint import likely_cause
-from agent.mesh.federation.fanout import Fanout, checked_rows, node_fields, rows_of
+from agent.mesh.federation.fanout import Fanout, checked_rows, rows_of
 from agent.mesh.network.call_params import chunked
 from agent.programs.copies.last_copies import LastCopies
 from agent.programs.host_failures import HostFailures
 from agent.programs.host_report import PART, decode_report
 from agent.programs.node_chains import NodeChains
-from agent.rpc.lists import Lists, Reports
+from agent.rpc.lists import Lists
 from agent.rpc.load_history import PastLoads
 from agent.rpc.local_node import LocalNode
 from agent.rpc.missing_daemons import MissingDaemons
 from discovery.identity import id_text
 from discovery.links import Handler, Link
-from discovery.rpc import Empty
 
 LOADS_PER_FRAME = 20
 
@@ -71,7 +69,6 @@ class FleetMethods:
 
     def methods(self) -> dict[str, Handler]:
         return {
-            **DEAD_FAILURES.serve(self.dead_failures),
             **PAST.serve(self.past),
             **OWN_PAST.serve(self.own_past),
         }
@@ -104,10 +101,6 @@ class FleetMethods:
         changes = await self._changes() if rows and not query.brief else []
         related = [decode_row(RelatedChange, change) for change in changes]
         return [{**row, "changed": _likely_change(row, related)} for row in rows]
-
-    async def dead_failures(self, link: Link, request: Empty) -> OwnListResponse:
-        """Returns the failures of dead nodes. Only agents of 0.1.0 call this."""
-        return {"rows": FAILURES.for_role(self._dead_failures(), role_of(link.login))}
 
     def _dead_failures(self, *, with_reported: bool = False) -> list[Row]:
         """Returns the failures that dead nodes recorded, from the local copies of their journals.
@@ -194,24 +187,13 @@ class FleetMethods:
             recovered=query.recovered,
         )
         listing = await self._lists.ask(FAILURES, request)
-        legacy_responses = await self._legacy_dead_failures(listing, query.mesh)
-        for node, response in (*listing.responses, *legacy_responses):
+        for node, response in listing.responses:
             listing.rows += _valid_rows(
                 FAILURES, response, "dead", {"mesh": node["mesh"], "from_replica": node["node"]}
             )
         if query.nodes is not None:
             listing.rows = [row for row in listing.rows if row.get("node_id") in query.nodes]
         return listing
-
-    async def _legacy_dead_failures(
-        self, reports: Reports[ListedFailure], mesh: str | None
-    ) -> list[tuple[Mapping[str, str], Mapping[str, object]]]:
-        """Fetches dead nodes' failures from agents of 0.1.0, whose list responses lack the key `dead`."""
-        legacy_ids = {node["node_id"] for node, response in reports.responses if "dead" not in response}
-        live = await self._fanout.live_nodes(mesh) if legacy_ids else []
-        members = [member for member in live if id_text(member.id) in legacy_ids]
-        responses = await self._fanout.call_all(members, DEAD_FAILURES, Empty())
-        return [(node_fields(member), {"dead": response["rows"]}) for member, response in responses.received]
 
     async def _selects_live_nodes(self, query: Query) -> bool:
         if query.nodes is None:

@@ -104,7 +104,7 @@ def _raise_request_error(refusals: list[Refused]) -> None:
 
 
 def not_held() -> Refused:
-    return Refused("not_held", "no reachable node has its metrics and runs a version that can send them")
+    return Refused("not_held", "no reachable node has its metrics")
 
 
 def copied_feed(store: FeedStore, node: str, holder: str) -> Feed:

@@ -157,10 +157,6 @@ class Lists:
         reports = Reports(missing=responses.missing, row_type=spec.row)
         if own_refusal is not None:
             reports.missing.refused[context.name] = own_refusal
-        # A `fan_out` other than "nodes" means that the list is about hosts.
-        if query.nodes is None and spec.fan_out != "nodes":
-            # Outdated workstations aren't reported, because `qd deploy` doesn't upgrade them.
-            reports.missing.old -= {member.record.name for member in members if not member.record.is_host}
         reports.responses = [
             *own,
             *((node_fields(member), response) for member, response in responses.received),
@@ -324,25 +320,15 @@ def _note_texts(response: OwnListResponse) -> list[str]:
 
 
 def _unread_sources(node: str, response: OwnListResponse) -> list[UnreadSource]:
-    """Returns the data sources, such as systemd, that a node could not read for its response.
-
-    Versions up to 0.4.0 have no field for them, so they are parsed from the response's text notes.
-    """
-    if UNREAD not in response:
-        return [
-            UnreadSource(text.split(":")[0], text, node=node)
-            for text in _note_texts(response)
-            if ": no answer" in text
-        ]
-    return [msgspec.structs.replace(source, node=node) for source in UnreadSource.parse(response[UNREAD])]
+    """Returns the data sources, such as systemd, that a node could not read for its response."""
+    return [msgspec.structs.replace(source, node=node) for source in UnreadSource.parse(response.get(UNREAD))]
 
 
 def _notes(
     spec: ListSpec, query: Query, node: str, response: OwnListResponse, invalid_count: int
 ) -> list[Note]:
     """Returns the notes of a node's response, plus notes about truncated and invalid rows."""
-    # Versions up to 0.3.0 don't report truncation, so a full response is assumed to be truncated.
-    cut = {node: ROWS_PER_NODE} if len(response["rows"]) >= ROWS_PER_NODE else {}
+    cut: dict[str, int] = {}
     with contextlib.suppress(KeyError, msgspec.ValidationError):
         cut = msgspec.convert(response[CUT], dict[str, int])
     failed = {source.text for source in _unread_sources(node, response) if not source.is_absent}

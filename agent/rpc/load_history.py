@@ -24,14 +24,15 @@ from discovery.errors import RemoteError
 from discovery.identity import id_text, node_id
 from discovery.links import Handler, Link
 from discovery.swim import Swim
+from discovery.time_units import DAY_MS, HOUR_MS
 
 logger = logging.getLogger(__name__)
 
-SPAN_MAX_MS = 2 * 3_600_000
+SPAN_MAX_MS = 2 * HOUR_MS
 """Maximum time range of one `past` request."""
 SAMPLES_PER_RESPONSE = 8_000
 """Number of offline nodes' samples after which a response adds no more nodes, so that it fits into a frame."""
-HISTORY_MAX_MS = 366 * 24 * 3_600_000
+HISTORY_MAX_MS = 366 * DAY_MS
 
 
 class PastLoads:
@@ -50,7 +51,7 @@ class PastLoads:
         from_ms = span["from_ms"]
         to_ms = span["to_ms"]
         if not 0 <= to_ms - from_ms <= SPAN_MAX_MS:
-            raise RemoteError(f"past: a span of at most {SPAN_MAX_MS // 3_600_000} h expected")
+            raise RemoteError(f"past: a span of at most {SPAN_MAX_MS // HOUR_MS} h expected")
         chains = self._chains
         shift_ms = clock_shift_ms(span["now_ms"])
         own_feed = chains.journal.feed()

@@ -25,7 +25,6 @@ from agent.process.event_log import wall_ms
 from discovery.directory import RemoteNode
 from discovery.host_facts import HostFacts
 from discovery.identity import id_text
-from discovery.levels import WORKSTATIONS, level_of, supports
 from discovery.lifecycle import EVIDENCE_TEXT, Evidence, State
 from discovery.member import Member, Record, Vitals, addr_text
 from discovery.nat import is_behind_nat
@@ -131,8 +130,8 @@ class MemberRows(msgspec.Struct):
             "causes": _causes(record, gone=is_gone),
             "deadline_ms": deadline_ms,
             "capacity": _capacity(record),
-            "workstation": record.workstation if supports(record, WORKSTATIONS) else None,
-            "level": level_of(record),
+            "workstation": record.workstation,
+            "level": record.level or None,
             "max_role": record.max_role,
             "restriction": record.restriction or None,
             "read_only": record.is_read_only,
@@ -394,7 +393,7 @@ def _pending_orders(orders: Mapping[str, Order]) -> list[Row]:
 def _causes(record: Record, *, gone: bool) -> list[Row] | None:
     """Returns a code and a detail for each reason that a node reports for its state, such as for being Degraded.
 
-    Returns None if the node's version doesn't report them, and otherwise an empty list if the node is `gone`.
+    Returns None if they didn't fit into the node's record, and otherwise an empty list if the node is `gone`.
     """
     if record.causes is None:
         return None
@@ -412,7 +411,7 @@ def _fraction(permille: int | None) -> float | None:
 
 
 def _host_fields(machine: HostFacts | None) -> Row:
-    """Returns the host facts of a row. They are None for nodes whose build doesn't send them."""
+    """Returns the host facts of a row. They are None until the node's facts have arrived."""
     if machine is None:
         return {"host": None, "os": None, "uptime_ms": None}
     return {"host": machine.host or None, "os": machine.os or None, "uptime_ms": machine.up_ms}

@@ -16,12 +16,12 @@ from agent.core.api.operations import (
     KNOWN_KEYS,
     OP,
     Challenge,
-    InviteRequest,
     InviteResponse,
     KnownKeysRequest,
     KnownKeysResponse,
     OpRequest,
     OpResponse,
+    SignedMessage,
     TargetRequest,
 )
 from agent.core.ops.message import NAMESPACE, VERBS, peek_op
@@ -33,9 +33,8 @@ from agent.mesh.admission.invitations import Invitations
 from agent.mesh.network.duplicate_identity import DuplicateIdentity
 from agent.process.event_log import wall_ms
 from agent.rpc.forward import Forwarder
-from discovery.errors import Refused, RemoteError, Unreachable
+from discovery.errors import Refused, Unreachable
 from discovery.identity import id_text
-from discovery.levels import LEVEL
 from discovery.lifecycle import State
 from discovery.links import Handler, Link
 from discovery.member import Member
@@ -113,10 +112,9 @@ class OpMethods:
                 "route": "local",
                 "max_role": own_record.max_role,
                 "ssh_port": self._context.settings.ssh_port,
-                "level": LEVEL,
+                "level": own_record.level,
                 "key": own_record.pub.hex(),
                 "updating": own_record.state is State.UPDATING,
-                "features": ["copy_keep", "confirm"],
             }
 
         self._duplicates.refuse_twins([id_text(target.id)])
@@ -150,18 +148,11 @@ class OpMethods:
         response, _ = await self._forwarder.call(target, KNOWN_KEYS, forwarded, CHALLENGE_TIMEOUT_S)
         return response
 
-    async def invite(self, link: Link, request: InviteRequest) -> InviteResponse:
+    async def invite(self, link: Link, request: SignedMessage) -> InviteResponse:
         """Runs a signed `invite` op, and returns a token with which one host can join.
 
         Only the first caller to submit the op gets a token, because others can later read the op from the admin chain.
         """
-        if "message" not in request:
-            raise Refused(
-                "unsigned",
-                f"invite: {self._context.name} accepts only signed invitations; update Quarterdeck on this host",
-            )
-        if "signature" not in request:
-            raise RemoteError("signature: text expected")
         result = await self._processor.submit(
             request["message"], request["signature"], link.login, link.addr[0]
         )

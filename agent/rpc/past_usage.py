@@ -24,8 +24,9 @@ from agent.rpc.load_history import copied_feeds, departed_feeds
 from discovery.errors import Refused
 from discovery.identity import id_text
 from discovery.swim import Swim
+from discovery.time_units import DAY_MS
 
-SPAN_MAX_MS = 4 * 24 * 3_600_000
+SPAN_MAX_MS = 4 * DAY_MS
 """Maximum time range to search for the busiest minute. One point in a one-year chart covers three days."""
 
 
@@ -135,6 +136,4 @@ class PastUsage:
                 suffix = (
                     ", or the nodes with a copy of its journal didn't respond" if has_silent_holder else ""
                 )
-                listing.notes.append(
-                    Note(name, f"its agent didn't run for that minute, or was older than 0.4.0{suffix}")
-                )
+                listing.notes.append(Note(name, f"its agent didn't run for that minute{suffix}"))

@@ -26,9 +26,9 @@ from agent.mesh.access.unsigned import record_unsigned
 from agent.mesh.federation.fanout import Fanout
 from discovery.errors import LocalError, Refused, RemoteError
 from discovery.identity import id_text
-from discovery.levels import too_old
 from discovery.links import Link, Login
 from discovery.member import Member
+from discovery.versions import other_version
 
 logger = logging.getLogger(__name__)
 
@@ -99,7 +99,7 @@ class ReachMethods:
         if responses.received:
             _, response = responses.received[0]
         elif responses.missing.old:
-            response = _not_probed("old_build", too_old("this node"))
+            response = _not_probed("old_build", other_version("this node"))
         elif refusal is not None:
             response = _not_probed(refusal.code, f"this node refused: {refusal.sentence}")
         else:

@@ -28,11 +28,12 @@ from discovery.identity import id_text
 from discovery.lifecycle import State
 from discovery.links import Link
 from discovery.swim import Swim
+from discovery.time_units import HOUR_MS, WEEK_MS
 
 logger = logging.getLogger(__name__)
 
-LOOKBACK_MS = 3_600_000
-OTHER_HOSTS_LOOKBACK_MS = 7 * 24 * 3_600_000
+LOOKBACK_MS = HOUR_MS
+OTHER_HOSTS_LOOKBACK_MS = WEEK_MS
 """How far before the problem to search other hosts for the same change."""
 CHANGES_MAX = 200
 """Maximum number of changes on a node's page."""
@@ -114,7 +115,7 @@ class RelatedChanges:
             died_ms = wall_ms() - (since_ms if isinstance(since_ms, int) else 0)
             return await self._cached_changes(node, died_ms)
 
-        # A live node has already added its own changes, unless its version is too old.
+        # A live node has already added its own changes.
         changes = page.get("changes")
         return changes if isinstance(changes, list) else None
 

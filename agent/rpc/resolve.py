@@ -19,10 +19,10 @@ from discovery.directory import RemoteNode
 from discovery.errors import Refused
 from discovery.host_facts import matches_host
 from discovery.identity import id_text
-from discovery.levels import LEVEL
 from discovery.lifecycle import EVIDENCE_TEXT, Evidence, State
 from discovery.member import Member, Record
 from discovery.swim import Swim
+from discovery.versions import LEVEL
 from discovery.wording import some_names
 
 if TYPE_CHECKING:

@@ -39,7 +39,6 @@ from agent.rpc.host_search import LOGS_TIMEOUT_S, HostSearch
 from agent.rpc.search_hits import Hits, newest_hits
 from discovery.errors import RemoteError
 from discovery.identity import id_text
-from discovery.levels import REDACTION, supports
 from discovery.links import Link
 from discovery.member import Member
 
@@ -150,7 +149,7 @@ class SearchMethods:
                 for rows in chunked(merged.add(result), ROWS_PER_FRAME):
                     yield {
                         "rows": rows,
-                        **result.missing.fields(old_is_silent=False),
+                        **result.missing.fields(),
                         "notes": result.notes,
                         "more": merged.more,
                         "waiting": waiting,
@@ -249,13 +248,7 @@ class SearchMethods:
         if not responses.received:
             return _Result(missing=responses.missing)
         _, response = responses.received[0]
-        result = _parse_response(response, member.record.name, member.record.mesh)
-        if not request["service_logs"] and not supports(member.record, REDACTION):
-            logger.debug(
-                "dropping sensitive hits from %s, whose version can't redact them", member.record.name
-            )
-            result.rows = [row for row in result.rows if row["where"] not in ("log", "audit", "change")]
-        return result
+        return _parse_response(response, member.record.name, member.record.mesh)
 
 
 class _MergedHits:

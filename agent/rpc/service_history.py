@@ -27,7 +27,6 @@ from agent.rpc.history_sources import HistorySources, clock_shift_ms, copied_fee
 from agent.spec.unit_names import possible_names
 from discovery.errors import Refused, RemoteError
 from discovery.identity import id_text
-from discovery.levels import SERVICE_USAGE, supports, too_old
 from discovery.links import Link
 
 logger = logging.getLogger(__name__)
@@ -50,9 +49,6 @@ class ServiceHistoryMethods:
     async def history(self, link: Link, query: ServiceHistoryQuery) -> ServiceHistory:
         """Returns the history from the service's node, or else from the newest copy of that node's journal."""
         _validate(query)
-        target = self._sources.member(query.node)
-        if target is not None and not supports(target.record, SERVICE_USAGE):
-            raise Refused("old_build", too_old(target.record.name, to="record the history of services"))
         responses = await self._sources.ask(
             query.node, None, OWN_SERVICE_HISTORY, query, lambda: self._read_local(query)
         )

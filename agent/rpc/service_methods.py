@@ -98,8 +98,6 @@ class ServiceMethods:
         if name.startswith(failed_commands.LOG_PREFIX):
             async for message in messages(select_lines(self._failed_command_lines(name), query), query):
                 yield message
-        # A guest's log is empty, because `qd logs --all` of 0.6.0 requests the log of every service.
-        if name.startswith((failed_commands.LOG_PREFIX, "guest:")):
             if query.follow:
                 # No more lines will arrive, but the stream stays open until the caller closes it.
                 await asyncio.Event().wait()
@@ -142,7 +140,7 @@ class ServiceMethods:
             async with contextlib.aclosing(self._forwarder.stream(member, SERVICE_LOG, request)) as received:
                 async for message in received:
                     last_lines += checked_rows(message.get("lines")) or [message]
-        # The other node may hold no secrets, or run a version that doesn't mask its logs.
+        # The other node may hold no secrets, and then can't mask them.
         return cause_line(
             (finite_number(line.get("at_ms")), mask(Source.CONTAINER_LOG, str(line.get("line") or "")))
             for line in last_lines

@@ -21,7 +21,6 @@ from agent.process.machine import machine
 from agent.rpc.forward import Forwarder
 from discovery.errors import Refused, Unreachable
 from discovery.identity import id_text
-from discovery.levels import too_old
 from discovery.links import Handler, Link, Login, SocketStream, Tunnel, splice
 from discovery.links.tunnel import Stream
 from discovery.member import Member
@@ -75,7 +74,8 @@ class SshdMethods:
                 stream = await self._connect_local(link)
                 target_name = self._context.name
             else:
-                stream = await self._connect_remote(link, target)
+                forwarded = TargetRequest(target=id_text(target.id))
+                stream = await self._forwarder.tunnel(target, CONNECT, forwarded, TUNNEL_TIMEOUT_S)
                 target_name = target.record.name
             self._context.events.emit("ssh.opened", by=self.caller_name(link.login), target=target_name)
             tunnel.accept()
@@ -91,12 +91,9 @@ class SshdMethods:
         target = await self._target(link, request)
         if target is None:
             return {"port": self._port, "key": await self._local_host_key(link)}
-        try:
-            response, _ = await self._forwarder.call(
-                target, SSHD, TargetRequest(target=id_text(target.id)), FORWARD_TIMEOUT_S
-            )
-        except Refused as error:
-            raise self._remote_refusal(error, link, target) from error
+        response, _ = await self._forwarder.call(
+            target, SSHD, TargetRequest(target=id_text(target.id)), FORWARD_TIMEOUT_S
+        )
         return {"port": response.get("port"), "key": response.get("key")}
 
     async def _target(self, link: Link, request: TargetRequest) -> Member | None:
@@ -123,14 +120,6 @@ class SshdMethods:
             raise
         return SocketStream(sock)
 
-    async def _connect_remote(self, link: Link, target: Member) -> Stream:
-        """Returns a stream to the sshd of another node's host."""
-        request = TargetRequest(target=id_text(target.id))
-        try:
-            return await self._forwarder.tunnel(target, CONNECT, request, TUNNEL_TIMEOUT_S)
-        except Refused as error:
-            raise self._remote_refusal(error, link, target) from error
-
     async def _local_host_key(self, link: Link) -> str:
         key, read_at = self._host_key
         if time.monotonic() - read_at > HOST_KEY_MAX_AGE_S:
@@ -150,15 +139,6 @@ class SshdMethods:
             "no_sshd",
             f"{self._context.name}: no sshd at {LOOPBACK}:{self._port} of its host ({error_text}); {fix}",
         )
-
-    def _remote_refusal(self, error: Refused, link: Link, target: Member) -> Refused:
-        """Returns the error to raise after the target has refused a forwarded request.
-
-        The target records its own refusals. If it is too old to have the method, this node records `old_build` instead.
-        """
-        if error.code != "unknown_method":
-            return error
-        return self._record_refusal(Refused("old_build", too_old(target.record.name)), link, target)
 
     def _record_refusal(self, error: Refused, link: Link, target: Member | str | None) -> Refused:
         """Records a refusal, and returns it."""

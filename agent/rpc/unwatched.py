@@ -172,7 +172,6 @@ class Unwatched:
         reports.rows += [*({**row, "mesh": mesh} for row in listed), *await self._host_rows(reports, query)]
         # Drop the notes about offline nodes.
         reports.notes = [note for note in reports.notes if note.code != AWAY]
-        reports.missing.old.clear()  # outdated hosts have their own rows
         return reports
 
     async def _mesh_rows(self, reports: Reports, checks: Listing, query: Query) -> list[ListedUnwatched]:
@@ -189,35 +188,27 @@ class Unwatched:
         ]
 
     async def _host_rows(self, reports: Reports, query: Query) -> list[Row]:
-        """Returns a `qd unwatched` row for each live host that sent no report, being outdated or unresponsive."""
+        """Returns a `qd unwatched` row for each live host that didn't respond."""
         missing = reports.missing
         now = time.monotonic()
         for node, _ in reports.responses:
             self._silent_since.pop(node["node_id"], None)
-        if not missing.old and not missing.silent:
+        if not missing.silent:
             return []
 
         rows = []
         for member in await self._fanout.live_nodes(query.mesh):
             record = member.record
             node = node_fields(member)
-            if not record.is_host or is_planned(record, member.state):
+            if record.name not in missing.silent or not record.is_host or is_planned(record, member.state):
                 continue
-            if record.name in missing.old:
-                reason = "its version doesn't report monitoring gaps; `qd deploy` upgrades it"
-                row = ListedUnwatched(
-                    subject=AGENT, reason=reason, since_ms=round((now - member.since) * 1000)
-                )
-            elif record.name in missing.silent:
-                since_s = max(member.since, self._silent_since.setdefault(node["node_id"], now))
-                row = ListedUnwatched(
-                    subject=AGENT,
-                    reason="it is running but doesn't respond",
-                    since_ms=round((now - since_s) * 1000),
-                    lost=True,
-                )
-            else:
-                continue
+            since_s = max(member.since, self._silent_since.setdefault(node["node_id"], now))
+            row = ListedUnwatched(
+                subject=AGENT,
+                reason="it is running but doesn't respond",
+                since_ms=round((now - since_s) * 1000),
+                lost=True,
+            )
             rows.append({**msgspec.to_builtins(row), **node})
         return rows
 

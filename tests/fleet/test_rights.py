@@ -14,8 +14,6 @@ import pytest
 
 from tests import needs
 from tests.fleet.harness import Fleet
-from tests.fleet.test_upgrade import released_agent
-from tests.stored.releases import code_of
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.fleet
@@ -197,16 +195,6 @@ def test_following_a_job_ends_when_the_key_is_revoked(mesh: Fleet, tmp_path: Pat
         finally:
             go.touch()
     assert done.returncode == 4 and "revoked" in done.stderr, done.stderr
-
-
-def test_node_of_0_3_0_takes_the_daemons_that_limited_hosts_leave_and_passes_refusals_on(
-    mesh: Fleet, tmp_path: Path
-) -> None:
-    old = released_agent(mesh, "old", code_of("0.3.0", tmp_path / "code"), join=mesh.agents["admin"]).start()
-    old.wait("daemon.started", daemon="three")
-    for line in ("run operate -- true", "logs observe/everywhere", "run --rolling operate -- true"):
-        done = qd(mesh, line, "--via", "old")
-        assert done.returncode == 4 and "max_role" in done.stdout + done.stderr, done.stderr
 
 
 def test_dead_host_at_observe_has_left_no_processes_and_takes_no_order(mesh: Fleet) -> None:

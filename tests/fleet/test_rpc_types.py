@@ -1,4 +1,4 @@
-"""The responses of real agents, of today and of each release, have the declared types."""
+"""The responses of real agents, of this version and of the previous release, have the declared types."""
 
 import contextlib
 import signal
@@ -18,10 +18,9 @@ from agent.core.api.specs import SPEC
 from agent.core.api.watch import WATCH
 from agent.core.lists import LISTS
 from agent.core.lists.nodes import ListedNode
-from discovery.errors import Refused
 from discovery.rpc import StreamMethod
 from tests.fleet.test_upgrade import released_agent
-from tests.stored.releases import COMMITS, code_of
+from tests.stored.releases import code_of
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.fleet
@@ -73,17 +72,13 @@ async def check_responses(client):
 async def check_rows(client):
     """Typed rows have every scalar value that the agent sent."""
     for name in ("daemons", "failures", "chains", "operators", "specs", "processes"):
-        try:
-            listing = await client.fetch(LISTS[name])
-        except Refused as error:
-            assert name in ("specs", "processes"), error  # lists that early releases lack
-            continue
+        listing = await client.fetch(LISTS[name])
         for row, typed in zip(listing.rows, listing.typed_rows(), strict=True):
             sent = {key: row[key] for key in LISTS[name].fields if isinstance(row[key], str | int | float)}
             assert sent.items() <= msgspec.to_builtins(typed).items(), name
 
 
-@pytest.mark.parametrize("version", [*COMMITS, "today"])
+@pytest.mark.parametrize("version", ["0.7.0", "today"])
 def test_responses_have_the_declared_types(fleet, tmp_path, version):
     if version == "today":
         agent = fleet.agent("a").start()

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from agent.core.api.admission import GENERATIONS_PER_ROTATION, JOIN, JoinBundle
-from agent.core.api.operations import INVITE, InviteRequest, InviteResponse
+from agent.core.api.operations import INVITE, InviteResponse, SignedMessage
 from agent.mesh.admission.bootstrap import make_join_bundle, replace_client_key_if_behind
 from agent.mesh.admission.genesis_file import trusted_first_keys
 from agent.mesh.admission.invitations import FIRST_KEYS_MAX, decode_token, encode_token
@@ -42,7 +42,7 @@ async def request_invitation(scope: Scope, client: Client, ttl_ms: int) -> Issue
 
     signer = await choose_signer(await scope.signer(), client, client.id, "invite")
     op = await sign_op(client, signer, "invite", client.id, {"ttl_ms": ttl_ms})
-    request = InviteRequest(ttl_ms=ttl_ms, message=op.message, signature=op.signature)
+    request = SignedMessage(message=op.message, signature=op.signature)
     response = await client.ask(INVITE, request)
     return {**response, "node": client.name, "id": client.id}
 

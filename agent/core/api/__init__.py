@@ -3,6 +3,6 @@
 There is one module per subject. `discovery.rpc` says how the types are decoded, and `agent.core.rights` who may call each
 method. The methods of lists follow from their declarations in `agent.core.lists`.
 
-A key that a released version doesn't send is `NotRequired`. These modules don't use `from __future__ import annotations`,
-because a TypedDict would then compile each annotation, which costs start time and memory.
+These modules don't use `from __future__ import annotations`, because a TypedDict would then compile each annotation,
+which costs start time and memory.
 """

@@ -67,7 +67,7 @@ class DrainStatus(TypedDict):
 
 
 class LifecycleStatus(TypedDict, total=False):
-    """A node's lifecycle state. In version 0.1.0 it is empty if another node responds on the node's behalf."""
+    """A node's lifecycle state."""
 
     state: str
     since_ms: int

@@ -5,9 +5,10 @@ from typing import Annotated, NotRequired, TypedDict
 import msgspec
 
 from discovery.rpc import Method
+from discovery.time_units import HOUR_MS
 
 SERVICE_HISTORY_DAYS = 30
-SERVICE_STEP_MS = 3_600_000
+SERVICE_STEP_MS = HOUR_MS
 
 
 class HistoryQuery(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -98,7 +99,7 @@ class ServiceHistory(msgspec.Struct, frozen=True):
 SERVICE_HISTORY = Method("service_history", ServiceHistoryQuery, ServiceHistory)
 """Returns the hourly usage of a service on any node, alive or dead.
 
-Raises Refused with the code `unknown`, `ambiguous`, `not_held` or `old_build`.
+Raises Refused with the code `unknown`, `ambiguous` or `not_held`.
 """
 
 OWN_SERVICE_HISTORY = Method("own_service_history", ServiceHistoryQuery, ServiceHistory)

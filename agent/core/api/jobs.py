@@ -52,7 +52,7 @@ class JobObstaclesResponse(msgspec.Struct, frozen=True):
 
 
 JOB_OBSTACLES = Method("job_obstacles", JobObstaclesRequest, JobObstaclesResponse)
-"""Returns the hosts that can never patch or reboot. Hosts that are older or don't respond are omitted."""
+"""Returns the hosts that can never patch or reboot. Hosts that don't respond are omitted."""
 
 
 class ImagePlanRequest(TypedDict):

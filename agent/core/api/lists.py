@@ -5,7 +5,6 @@ from typing import Annotated, Final, NotRequired, TypedDict
 import msgspec
 
 from agent.core.unanswered import UnansweredFields
-from discovery.rpc import Empty, Method
 
 ROWS_PER_NODE = 2000
 Count = Annotated[int, msgspec.Meta(ge=0, lt=2**53)]
@@ -109,7 +108,7 @@ class ListExtras(TypedDict, total=False):
     """`specs`: the responding node's time."""
     own_keys: dict[str, str]
     """`operators`, with `all`: the fingerprint of the operator key that is stored on each host, by node id. An empty
-    string stands for no key. Hosts whose version doesn't report the key are left out."""
+    string stands for no key."""
     forgotten: dict[str, str]
     """`operators`, with `all`: the names of the forgotten nodes, by node id."""
     stolen: list[str]
@@ -129,7 +128,3 @@ class ListResponse(ListExtras, UnansweredFields, total=False):
     answered_by: str
     notes: list[Row]
     unread: list[Row]
-
-
-DEAD_FAILURES = Method("dead_failures", Empty, OwnListResponse)
-"""Returns the failures of dead nodes. Only needed between agents if one runs 0.1.0."""

@@ -75,9 +75,9 @@ class LastSeen(TypedDict, total=False):
     lines: list[ReportedLine] | None
     commands: list[LastCommand] | None
     services: ListRows | None
-    """Units and containers, as rows of the list `services`. None if the host didn't report them, as before 0.7.0."""
+    """Units and containers, as rows of the list `services`. None if the host didn't report them."""
     failures: ListRows | None
-    """The host's rows of the list `failures`, without those in the page's `recent_failures`. None before 0.7.0."""
+    """The host's rows of the list `failures`, without those in the page's `recent_failures`. None if unknown."""
 
 
 class NodePage(TypedDict):

@@ -20,7 +20,7 @@ class AgentIdentity(NodeIdentity):
 
 class Hello(AgentIdentity):
     state: str
-    level: NotRequired[int | None]
+    level: int
     role: str | None
     """The caller's role."""
     nonce: str
@@ -49,7 +49,7 @@ class NodesResponse(TypedDict):
     """Undecoded rows of `ListedNode`."""
     answered_by: str
     meshes: list[str]
-    away: NotRequired[AwaySummary]
+    away: AwaySummary
 
 
 NODES = StreamMethod("nodes", NodesRequest, NodesResponse)

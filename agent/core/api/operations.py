@@ -24,25 +24,25 @@ class OpRequest(SignedRequest):
     """Attached data, whose hash is part of the signed message."""
 
 
-class Challenge(TypedDict):
-    """The data that a client needs from a target node to sign an operation for it, such as a nonce.
-
-    `wall_ms` is the target's current time, from which the operation gets its timestamp.
-    """
+class Nonce(TypedDict):
+    """A nonce for one operation, and the target's current time, from which the operation gets its timestamp."""
 
     nonce: str
     wall_ms: int
-    mesh: NotRequired[str]
-    name: NotRequired[str]
-    route: NotRequired[str]
-    level: NotRequired[int]
-    max_role: NotRequired[str]
-    ssh_port: NotRequired[int]
-    key: NotRequired[str]
-    """The target's public key in hex, for which a secret is encrypted. Up to 0.3.0 it is missing."""
-    features: NotRequired[list[str]]
-    """Feature names for version 0.3.0, which predates `level` and would otherwise consider the target outdated."""
-    updating: NotRequired[bool]
+
+
+class Challenge(Nonce):
+    """The data that a client needs from a target node to sign an operation for it."""
+
+    mesh: str
+    name: str
+    route: str
+    level: int
+    max_role: str
+    ssh_port: int
+    key: str
+    """The target's public key in hex, for which a secret is encrypted."""
+    updating: bool
     """True if the target is about to restart for an update."""
 
 
@@ -103,13 +103,6 @@ class KnownKeysResponse(TypedDict):
     """One entry per requested key, in the same order."""
 
 
-class InviteRequest(TypedDict, total=False):
-    ttl_ms: int
-    """Only for 0.1.0, which neither sends nor reads a signed operation."""
-    message: bytes
-    signature: str
-
-
 class InvitationToken(TypedDict):
     token: str
     mesh: str
@@ -121,7 +114,7 @@ class InvitationToken(TypedDict):
 
 
 class InviteResponse(InvitationToken):
-    op_id: NotRequired[str | None]
+    op_id: str | None
 
 
 CHALLENGE = Method("challenge", TargetRequest, Challenge)
@@ -130,5 +123,5 @@ KNOWN_KEYS = Method("known_keys", KnownKeysRequest, KnownKeysResponse)
 """Returns the roles of public keys at the target, so that a client can choose among the keys of an ssh-agent."""
 OP = Method("op", OpRequest, OpResponse)
 """Authorizes and applies a signed operation at its target."""
-INVITE = Method("invite", InviteRequest, InviteResponse)
+INVITE = Method("invite", SignedMessage, InviteResponse)
 """Returns a token with which one host can join the mesh."""

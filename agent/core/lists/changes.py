@@ -18,7 +18,7 @@ KINDS = (
 def _may_quote_command(row: Row) -> bool:
     """Returns True if a row of the list `changes` may contain a command line.
 
-    That depends on the row's operation, `op`. Agents up to 0.3.0 don't send it, so all their `command` rows count.
+    That depends on the row's operation, `op`. A `command` row without one counts too.
     """
     return row.get("kind") == "command" and row.get("op") in (None, *OPS_WITH_COMMAND)
 

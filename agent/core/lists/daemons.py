@@ -127,7 +127,7 @@ class AnyService(ListedDaemon, frozen=True, kw_only=True):
 
     kind: str = "daemon"
     failing: bool | None = None
-    """True if the service's host considers it failing. None from hosts up to 0.3.0."""
+    """True if the service's host considers it failing. None if the row comes from a dead host's last report."""
     log_line: str | None = None
     nowhere: bool = False
     """True if the daemon is held back on this node, and no other node runs it."""
@@ -175,7 +175,6 @@ class AnyService(ListedDaemon, frozen=True, kw_only=True):
             return self.failing is True or has_failed or self.runs_nowhere
         if self.failing is not None:
             return self.failing
-        # Hosts up to 0.3.0 don't evaluate their own units and containers.
         return has_failed and not matches_any(self.name, NOISY_UNITS)
 
 

@@ -32,7 +32,7 @@ _TITLE_SUFFIXES = {MISSING: " is missing", READ_ONLY: " is read-only", HANGING: 
 _FAILING = (FULL, READ_ONLY, HANGING, MISSING)
 _FULL_ADVICE = "If this is normal: `qd ack` it, or raise disk_full in a [[host]] (`qd edit`)"
 WANTED_BY_FSTAB = "fstab wants it mounted; what is written there now fills the disk below"
-"""The reason that hosts of all versions report for an unmounted fstab entry. It is compared exactly."""
+"""The reason that hosts report for an unmounted fstab entry. It is compared exactly."""
 _NOT_MOUNTED = "it is in /etc/fstab but not mounted, so writes now fill the parent file system"
 """The clearer text that replaces WANTED_BY_FSTAB in notifications."""
 _FSTAB_ADVICE = "If that is intended: add noauto to its line in /etc/fstab"

@@ -111,7 +111,7 @@ def stage_text(host: JobHost) -> str:
 def output_lines(host: JobHost) -> list[str]:
     """Returns the last output lines of a job's command on one host.
 
-    The list is empty if the row has no output: only admins receive it, and agents of version 0.3.0 don't send it.
+    The list is empty if the row has no output, which only admins receive.
     """
     output = host.get("output")
     return [clean(line) for line in output.split("\n")] if isinstance(output, str) else []

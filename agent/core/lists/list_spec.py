@@ -47,11 +47,11 @@ Mesh = Annotated[str | None, Doc("name of the mesh", kind="word")]
 
 
 class Listed(msgspec.Struct, frozen=True, kw_only=True):
-    """Base class of list rows. Fields are in `--json` order, and need a default if any released version omits them."""
+    """Base class of list rows. Fields are in `--json` order."""
 
     @staticmethod
     def derived(row: Row) -> Row:
-        """Returns the fields that the client computes from a row, so that they are available for all agent versions."""
+        """Returns the fields that the client computes from a row."""
         return {}
 
 
@@ -137,7 +137,7 @@ class ListSpec(Generic[R]):
     command: str | None = None
     """The name of the list's `qd` command if it differs from `name`; empty if the list has no command."""
     single_key: Literal["", "rows", "operators", "specs"] = ""
-    """The response key of the rows, for lists that released versions serve as one response instead of a stream."""
+    """The response key of the rows, for lists that are served as one response instead of a stream."""
 
     @property
     def method(self) -> Method[Query, ListResponse]:
@@ -176,7 +176,7 @@ class ListSpec(Generic[R]):
         try:
             return msgspec.convert(row, self.row)
         except msgspec.ValidationError:
-            # `complete` gives null to the fields that an older agent omits. They get their defaults.
+            # `complete` gives null to the fields that a row omits. They get their defaults.
             non_null = {key: value for key, value in row.items() if value is not None}
             return self.parse_one(non_null) if len(non_null) < len(row) else None
 

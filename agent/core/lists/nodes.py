@@ -130,10 +130,7 @@ class ListedNode(msgspec.Struct, frozen=True, kw_only=True):
 
     away: Annotated[bool, Doc("true if the node left or died, and hasn't returned (see `--all`)")] = False
     workstation: Annotated[bool | None, Doc("true for an operator's own machine")] = None
-    level: Annotated[
-        int | None,
-        Doc("the agent's feature level, such as 4 for 0.4.0"),
-    ] = None
+    level: Annotated[int | None, Doc("the agent's feature level, such as 8 for 0.8.0")] = None
     max_role: Annotated[str | None, Doc("the highest role that the host allows")] = None
     restriction: Annotated[
         str | None,
@@ -203,7 +200,7 @@ class ListedNode(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def decode_node(row: Row, *, clean_text: bool = True) -> ListedNode:
-    """Decodes a row from an agent of any version. The result has finite numbers, and text that is safe to print.
+    """Decodes a row of `qd nodes`. The result has finite numbers, and text that is safe to print.
 
     `clean_text=False` leaves the values unchanged. Use it only for an agent's own rows, in output that has its own
     escaping.

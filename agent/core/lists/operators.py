@@ -55,8 +55,8 @@ class ListedOperator(Listed, frozen=True, kw_only=True):
     source: Annotated[
         str | None,
         Doc(
-            "origin of the key; `own` means the host's own key. `added` means added manually. An older version may have "
-            "brought a `copied` key from another machine",
+            "origin of the key; `own` means the host's own key. `added` means added manually. A `copied` key may have "
+            "come from another machine",
             choices=(MESH, OWN, ADDED, COPIED),
         ),
     ] = None

@@ -19,6 +19,7 @@ from agent.core.lists.problem import (
     subject_on_node,
     with_reason,
 )
+from discovery.time_units import MINUTE_MS
 from discovery.wording import some_names
 
 SOURCE = "source"
@@ -31,7 +32,7 @@ UNSEEN = "unwatched"
 SEEN = "watched"
 IGNORED = "ignored"
 STATES = (UNSEEN, SEEN, IGNORED)
-LONG_GAP_MS = 15 * 60_000
+LONG_GAP_MS = 15 * MINUTE_MS
 """Duration after which a gap in previously working monitoring rises from the rank NOTE to FAILING."""
 SAME_CAUSE_MS = 200_000
 """Gaps on one host that start within this time are assumed to share a cause, because detection delays differ."""

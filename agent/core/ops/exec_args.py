@@ -9,8 +9,9 @@ import msgspec
 from msgspec import Meta
 
 from discovery.member import addr_text
+from discovery.time_units import WEEK_MS
 
-DURATION_MAX_MS = 7 * 24 * 3600 * 1000
+DURATION_MAX_MS = WEEK_MS
 SHOWN_CHARS = 1000
 NEW_FILE_MODE = 0o644
 SIZE_MAX_BYTES = 2**44
@@ -43,7 +44,7 @@ class AccessAddress(msgspec.Struct, frozen=True, array_like=True):
 
 WAYS_MAX = 32
 AccessAddresses = Annotated[tuple[AccessAddress, ...], Meta(max_length=WAYS_MAX)]
-"""The addresses that the operator's machine could connect to before a provisional change. Not in 0.3.0."""
+"""The addresses that the operator's machine could connect to before a provisional change."""
 
 
 class Witness(msgspec.Struct, frozen=True):
@@ -61,7 +62,7 @@ class ConfirmArgs(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     ids: Annotated[list[ConfirmId], Meta(min_length=1, max_length=256)]
     """The ids of the provisional changes to make permanent."""
     force: bool = False
-    """True to keep the changes even if new connections to the host fail. Version 0.3.0 can't read this key."""
+    """True to keep the changes even if new connections to the host fail."""
 
 
 class RunArgs(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -81,7 +82,6 @@ class CopyArgs(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """Arguments of `qd copy`, which replaces the file at `path`.
 
     `hash` is the hash of the whole file. The file is transferred in chunks, and `list` is a hash over all chunk hashes.
-    Requests from version 0.2.0 lack `keep` and `name`, and always have a `mode`.
     """
 
     path: Annotated[
@@ -102,7 +102,7 @@ class CopyArgs(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     confirm: Confirm | None = None
     ways_in: AccessAddresses = ()
     then: Command = []
-    """A command to run after the file is installed, and again after a rollback. Not in 0.3.0."""
+    """A command to run after the file is installed, and again after a rollback."""
     more: bool = False
     """True if further files of the same command follow: `then` runs after the last."""
 

@@ -17,6 +17,7 @@ from msgspec import Meta
 
 from agent.core.ops.exec_args import DURATION_MAX_MS, SHOWN_CHARS, Argument
 from discovery import levels
+from discovery.time_units import HOUR_MS
 
 HOSTS_MAX = 500
 """Maximum number of hosts in a job. Their ids and those of the other nodes must fit into one signed message."""
@@ -27,7 +28,7 @@ ShortText = Annotated[str, Meta(max_length=SHORT_CHARS)]
 Reboot = Literal["never", "needed", "always"]
 SETTLE_MS = 20_000
 """Default time for which a started service must keep running before the job continues."""
-SETTLE_MAX_MS = 3_600_000
+SETTLE_MAX_MS = HOUR_MS
 ALL_SERVICES = "*"
 ServicePatterns = Annotated[list[ShortText], Meta(max_length=200)]
 
@@ -85,14 +86,11 @@ class Window(msgspec.Struct, frozen=True):
     left_out: Annotated[dict[ShortText, ShortText], Meta(max_length=HOSTS_MAX)] = {}
     """The reason why each skipped host isn't patched in this window, by host name."""
     missed: ShortText | None = None
-    """The reason why the window closed before patching started. Version 0.4.0 sees a job that expired unstarted."""
+    """The reason why the window closed before patching started."""
 
 
 class JobArgs(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
-    """The definition of a job: its batches of hosts, the work for each host, and the deadline.
-
-    Defaults aren't encoded, because an older node rejects a job with a key that is newer than the node.
-    """
+    """The definition of a job: its batches of hosts, the work for each host, and the deadline."""
 
     batches: Annotated[
         list[Annotated[list[HostId], Meta(min_length=1, max_length=HOSTS_MAX)]],
@@ -110,10 +108,7 @@ class JobArgs(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     until_ms: Annotated[int, Meta(ge=0, le=2**53)]
     """The deadline after which no further host starts, in Unix milliseconds."""
     settle_ms: Annotated[int, Meta(ge=0, le=SETTLE_MAX_MS)] | None = None
-    """Time for which a started service must keep running before the job continues.
-
-    None means SETTLE_MS, or 0 on hosts of version 0.3.0, which can't read a job that has this key.
-    """
+    """Time for which a started service must keep running before the job continues. None means SETTLE_MS."""
     patch: PatchArgs | None = None
     images: ImageArgs | None = None
 
@@ -163,4 +158,4 @@ class JobRef(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     skip: Annotated[list[HostId], Meta(max_length=HOSTS_MAX)] = []
     """The failed hosts to skip when the job resumes."""
     retry: Annotated[list[HostId], Meta(max_length=HOSTS_MAX)] = []
-    """The failed hosts to retry when the job resumes. Version 0.3.0 can't read an op that has this key."""
+    """The failed hosts to retry when the job resumes."""

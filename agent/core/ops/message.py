@@ -315,7 +315,7 @@ def ulid_bytes(text: str) -> bytes:
 def signed_ms(op_id: str) -> int:
     """Returns when a command was signed, in Unix milliseconds, from the timestamp in its id (a ULID).
 
-    The time comes from the operator's clock. Versions before 0.4.0 used the target node's clock.
+    The time comes from the operator's clock.
     """
     return int.from_bytes(ulid_bytes(op_id)[:6])
 

@@ -33,12 +33,11 @@ REASON_MAX = 200
 Reason = Annotated[
     str, Meta(min_length=1, max_length=REASON_MAX, pattern=r"^[^\x00-\x1f\x7f\ud800-\udfff]+\Z")
 ]
-"""An operator's explanation for an op. Versions 0.1.0 and 0.2.0 refuse ops that have one."""
+"""An operator's explanation for an op."""
 PlannedTime = Annotated[int, Meta(ge=1, le=YEAR_MS)]
 """The time for which a node is expected to be out of service.
 
-Afterwards the node is reported as a problem, but doesn't resume by itself. Versions 0.1.0 and 0.2.0 refuse ops that
-have this argument.
+Afterwards the node is reported as a problem, but doesn't resume by itself.
 """
 
 
@@ -105,10 +104,7 @@ class ApplySpec(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     The op is refused if a different spec is active by now.
     """
     confirm: Confirm | None = None
-    """If set, the mesh rolls back unless the same spec is applied again in time, without `confirm`.
-
-    Version 0.2.0 rejects such an op as malformed.
-    """
+    """If set, the mesh rolls back unless the same spec is applied again in time, without `confirm`."""
 
 
 class Append(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

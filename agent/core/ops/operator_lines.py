@@ -84,7 +84,7 @@ class Line(msgspec.Struct):
     seen: set[str] = msgspec.field(default_factory=set)
     """The names of the options parsed so far."""
     newer: list[str] = msgspec.field(default_factory=list)
-    """Parts of the line that versions up to 0.2.0 can't read."""
+    """Parts of the line that have no effect, and that `parse_grant` refuses."""
     raw: str = ""
     """The whole line, with its options."""
 
@@ -133,7 +133,7 @@ def _parse_line(number: int, line: str) -> Line:
     for name, value in options:
         _apply_option(parsed, name, value)
     if parsed.principals is not None and not parsed.authority:
-        # The option has no effect, as in sshd. `newer` lists syntax that versions up to 0.2.0 can't read.
+        # The option has no effect, as in sshd.
         parsed.newer.append("principals without cert-authority")
     if parsed.verify_required and not parsed.authority and not key.hardware:
         raise InvalidLine("verify-required needs a security key (sk-…)")

@@ -10,11 +10,13 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
+from discovery.time_units import DAY_MS
+
 VALUE_MAX_BYTES = 8 * 1024
 SECRETS_MAX = 256
 CONTACTS_MAX = 32
 PING_MIN_MS = 5_000
-PING_MAX_MS = 24 * 3_600_000
+PING_MAX_MS = DAY_MS
 NAME_PATTERN = r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}"
 NAME_RULE = "use letters, digits, '.', '_' and '-', 64 at most, a letter or digit first"
 SCHEDULE_CHARS = 200
@@ -49,7 +51,7 @@ class AddContact(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     test: bool = True
     """True to send a test notification first, and to refuse the op if the service rejects it."""
     report: ReportTimes | None = None
-    """The schedule of the contact's status reports. Omitted if there is none, because 0.4.0 rejects the key."""
+    """The schedule of the contact's status reports."""
 
 
 class SecretRef(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -18,6 +18,7 @@ from agent.core.settings import option_parsers as parse
 from discovery.identity import check_kind, check_mesh, check_node_name
 from discovery.lifecycle import State
 from discovery.member import MAX_ADDRS, MAX_ROLES, MAX_TAGS
+from discovery.time_units import HOUR_MS
 
 _F = TypeVar("_F", bound=Callable[..., Any])
 
@@ -387,7 +388,7 @@ CLIENT_OPTIONS: tuple[Option, ...] = (
         "retire",
         duration_ms,
         "How long the old key still works, from 1s to 168h (7 days).",
-        3_600_000,
+        HOUR_MS,
         metavar="DURATION",
     ),
     Option(

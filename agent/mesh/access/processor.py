@@ -19,7 +19,7 @@ from typing import TypeVar, cast
 
 from agent.chain import Gated, OpEntry
 from agent.context.node_context import NodeContext
-from agent.core.api.operations import Challenge, TargetOutcome
+from agent.core.api.operations import Nonce, TargetOutcome
 from agent.core.ops.exec_args import CopyArgs, RunArgs
 from agent.core.ops.message import (
     VERBS,
@@ -129,7 +129,7 @@ class OpProcessor:
         """The object that executes operations on this node, for callers that have already authorized an operation."""
         return self._applier
 
-    def challenge(self, carrier: Carrier | None = None) -> Challenge:
+    def challenge(self, carrier: Carrier | None = None) -> Nonce:
         """Returns a nonce for one op, and this node's wall clock, which the op has to use for its times."""
         return {
             "nonce": self._nonces.issue(carrier.fingerprint if carrier else ""),

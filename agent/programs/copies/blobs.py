@@ -36,13 +36,14 @@ from agent.programs.copies.partial_file import PartialFile
 from agent.programs.copies.put_op import Put, decode_put
 from discovery.error_log import log_and_ignore
 from discovery.errors import LocalError, QuarterdeckError, Refused, RemoteError
+from discovery.time_units import DAY_S
 
 logger = logging.getLogger(__name__)
 
 RESERVE_BYTES = 256 * 2**20
 """Disk space that artifacts leave free for everything else on this host."""
 
-ABANDONED_S = 7 * 24 * 3600
+ABANDONED_S = 7 * DAY_S
 
 
 class ArtifactEntry(msgspec.Struct, frozen=True, kw_only=True):

@@ -16,6 +16,7 @@ from agent.process.system.small_files import write_file
 from agent.programs.copies.disk_errors import disk_refusal, free_bytes
 from discovery.errors import Refused, RemoteError
 from discovery.identity import id_text
+from discovery.time_units import DAY_S
 
 logger = logging.getLogger(__name__)
 
@@ -25,7 +26,7 @@ SLACK_BYTES = PART_BYTES
 """Bytes that a log may have above its limit before it is shortened, because that writes the whole file."""
 NODE_BYTES = 6 << 20
 TOTAL_MAX_BYTES = 64 << 20
-RETENTION_S = 7 * 24 * 3600.0
+RETENTION_S = 7 * DAY_S
 """Time after a node's last update at which its backups are deleted."""
 FREE_MIN_BYTES = 256 << 20
 """Minimum free disk space for storing other nodes' backups."""

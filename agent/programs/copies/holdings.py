@@ -37,6 +37,7 @@ from agent.core.ops.exec_args import SIZE_MAX_BYTES
 from agent.programs.reconciler.inputs import Blob, Event, PlacementIntent, ReplicaLeader, ReplicaUpdate
 from discovery.bounded_dict import BoundedDict
 from discovery.errors import RemoteError
+from discovery.time_units import DAY_MS
 
 logger = logging.getLogger(__name__)
 
@@ -48,7 +49,7 @@ DEPARTED_EXPIRY_MS = 60_000
 """Time for which a node's copies still count after it leaves gracefully. The same as for a node that vanished."""
 REJECTED_MAX = 4_096
 """Maximum number of remembered item versions that were rejected as unauthorised."""
-MISSING_EXPIRY_MS = 24 * 3600 * 1000
+MISSING_EXPIRY_MS = DAY_MS
 """Time for which the holdings of a missing node are remembered, in case it returns."""
 
 Kind: TypeAlias = Literal["chain", "artifact"]

@@ -1,6 +1,6 @@
 """Backs up each node's latest state and log lines on two other nodes, so they can be read after its host dies.
 
-Nodes of 0.2.0 and earlier refuse backups, and the next candidate is used instead. Only changes are sent.
+Only changes are sent.
 """
 
 from __future__ import annotations
@@ -19,8 +19,7 @@ from agent.mesh.network.router import Router
 from agent.process.system.disk_threads import refuse_if_stalled, write_in_order
 from agent.programs.copies.copy_files import CopyFiles
 from agent.programs.copies.member_fitness import backup_candidates
-from discovery.bounded_dict import BoundedDict
-from discovery.errors import QuarterdeckError, Refused, RemoteError
+from discovery.errors import QuarterdeckError, RemoteError
 from discovery.links import Handler, Link
 from discovery.member import Member
 from discovery.rpc import Empty
@@ -62,8 +61,6 @@ class LastCopies:
         self._swim = swim
         self._router = router
         self._placement = ReplicaPlacement()
-        self._old_builds = BoundedDict[int, int]()
-        """Incarnation of each node that is too old to store backups. A node is tried again after it restarts."""
         self.counters: Counter[str] = Counter()
 
     def backup_nodes(self) -> list[Member]:
@@ -72,11 +69,7 @@ class LastCopies:
         They are chosen among the nodes that replicate this node's journal, because connections to them are already
         open.
         """
-        candidates = {
-            node: member
-            for node, member in backup_candidates(self._swim.members).items()
-            if self._old_builds.get(node) != member.record.incarnation
-        }
+        candidates = backup_candidates(self._swim.members)
         holders = self._placement.holders(node_chain(self._node_id), {self._node_id, *candidates})
         own_host = self._swim.local.record.host
         members = [candidates[node] for node in holders]
@@ -96,8 +89,6 @@ class LastCopies:
             await self._router.call(backup_node, KEEP_COPIES, request, SEND_TIMEOUT_S)
         except QuarterdeckError as error:
             logger.debug("sending a backup to %016x failed: %s", backup_node.id, type(error).__name__)
-            if isinstance(error, Refused) and error.code == "unknown_method":
-                self._old_builds[backup_node.id] = backup_node.record.incarnation
             self.counters["not_sent"] += 1
             return False
         return True

@@ -15,12 +15,13 @@ from agent.process.system.disk_threads import run_on_disk
 from agent.programs.copies.blobs import ArtifactEntry, BlobStore
 from agent.programs.copies.chunks import CHUNK_BYTES, chunk_count
 from discovery.errors import QuarterdeckError, Refused
+from discovery.time_units import HOUR_S
 
 logger = logging.getLogger(__name__)
 
 BYTES_PER_S = 8e6
 """Reading speed: 1 TB of artifacts takes a day and a half, with no noticeable load on the processor."""
-ROUND_PAUSE_S = 3600.0
+ROUND_PAUSE_S = HOUR_S
 """Pause between two rounds."""
 SUSPECTS_MAX = 64
 

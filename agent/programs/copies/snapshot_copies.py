@@ -1,7 +1,4 @@
-"""Replicates daemon snapshots. A node offers each new snapshot to two other nodes, which fetch it.
-
-Nodes of 0.2.0 and earlier refuse these calls, and the next candidate is used instead.
-"""
+"""Replicates daemon snapshots. A node offers each new snapshot to two other nodes, which fetch it."""
 
 from __future__ import annotations
 
@@ -34,7 +31,6 @@ from agent.programs.supervisor.former_daemons import DAEMON_NAME
 from agent.spec.spec_file import FleetSpec
 from discovery.bounded_dict import BoundedDict
 from discovery.errors import QuarterdeckError, Refused, RemoteError
-from discovery.levels import too_old
 from discovery.links import Handler, Link
 from discovery.member import Member
 from discovery.swim import Swim
@@ -129,7 +125,7 @@ class SnapshotCopies:
                 case {"version": version, "runs": bool(runs), "age_ms": int(age_ms)}:
                     decoded = None if version is None else SnapshotVersion.decode(version)
                     return SnapshotReport(member.id, decoded, runs, age_ms)
-        # An older build refuses the call, and has no snapshots.
+        # A node that refuses the call won't supply a snapshot either.
         except (Refused, RemoteError) as error:
             logger.debug(
                 "daemon %s: no snapshot report from %016x: %s", name, member.id, type(error).__name__
@@ -251,8 +247,6 @@ class SnapshotCopies:
             logger.debug(
                 "daemon %s: offering a snapshot to %016x failed: %s", name, member.id, type(error).__name__
             )
-            if isinstance(error, Refused) and error.code == "unknown_method":
-                return too_old(member.record.name, to="keep snapshots")
             return f"{member.record.name}: {error}"
 
         if version.replaced_by(newest):

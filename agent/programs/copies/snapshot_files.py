@@ -23,11 +23,12 @@ from agent.programs.copies.disk_errors import disk_refusal, free_bytes
 from agent.programs.copies.snapshot_version import SnapshotVersion
 from discovery.errors import Refused
 from discovery.identity import Identity
+from discovery.time_units import DAY_S
 
 logger = logging.getLogger(__name__)
 
 TOTAL_MAX_BYTES = 512 << 20
-RETENTION_S = 7 * 24 * 3600.0
+RETENTION_S = 7 * DAY_S
 """Retention of a snapshot after its daemon is removed from the spec."""
 _HEADER = struct.Struct(">BQQQQ")
 """File header: format number, snapshot version (start, node, number), and arrival time in Unix ms."""

@@ -19,13 +19,14 @@ from agent.process.system.disk_threads import write_later
 from agent.process.system.small_files import write_file
 from discovery.error_log import log_and_ignore
 from discovery.text import clean
+from discovery.time_units import DAY_S
 
 logger = logging.getLogger(__name__)
 
 LOG_PREFIX = COMMAND_LOG_PREFIX
 """Prefix that turns a command's op id into a log name."""
 FOLDER = "failed_commands"
-RETENTION_S = 24 * 3600
+RETENTION_S = DAY_S
 COMMANDS_MAX = 100
 LINES_MAX = 100
 BYTES_MAX = 16 * 2**10

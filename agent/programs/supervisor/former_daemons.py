@@ -14,10 +14,11 @@ from collections.abc import Collection
 from pathlib import Path
 
 from discovery.error_log import log_and_ignore
+from discovery.time_units import DAY_S
 
 logger = logging.getLogger(__name__)
 
-RETENTION_S = 7 * 24 * 3600
+RETENTION_S = 7 * DAY_S
 LOGS_MAX_BYTES = 512 << 20
 """Total size limit for the logs of removed daemons. The logs of the earliest removed daemons are deleted first."""
 MARK = "left"

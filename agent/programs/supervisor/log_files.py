@@ -165,7 +165,7 @@ class _LogFile:
             with os.fdopen(safe_files.open_file(timestamps_path(path), os.O_RDONLY), "rb") as saved:
                 self._timestamps.load(saved.read(), (info.st_dev, info.st_ino), info.st_size)
         except OSError:
-            pass  # An earlier version wrote the log, or no agent was running at the time.
+            pass  # The log has no timestamps, as when no agent was running at the time.
         self._ends, self._times = self._timestamps.columns()
 
     def blocks(self, end: int | None) -> Iterator[tuple[int, bytes]]:

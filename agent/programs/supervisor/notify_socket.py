@@ -22,11 +22,12 @@ from agent.core.daemon_health import DaemonHealth
 from agent.process.masking import Masked, Source, mask
 from agent.process.sd_notify import abstract_address
 from discovery.text import clean
+from discovery.time_units import HOUR_S
 
 DATAGRAM_MAX_BYTES = 4096
 STATUS_MAX = 256
 REASON_MAX = 200
-EXTENSION_MAX_S = 3600.0
+EXTENSION_MAX_S = HOUR_S
 """The longest extension by one EXTEND_TIMEOUT_USEC."""
 ERRNO_MAX = 4095
 """Highest error number of Linux (MAX_ERRNO)."""

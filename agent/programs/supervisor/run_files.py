@@ -34,8 +34,6 @@ from discovery.errors import LocalError
 LOCK_TIMEOUT_S = 5.0
 PLACEMENT_KEYS = ("on", "count", "all", "after", "restart_on_update", "copy_log", "snapshot", "resources")
 """Spec keys that control where and when a daemon runs, and don't affect its process."""
-LATER_KEYS = ("resources", "unit", "container", "copy_log", "snapshot", "secrets")
-"""Spec keys that are omitted from run files, because earlier agent versions would reject them."""
 _DEFAULTS = DaemonSpec(name="")
 
 
@@ -66,16 +64,11 @@ class RunFile(msgspec.Struct, kw_only=True):
     log_file: FileId | None = None
     """Device and inode of the output file, which identify it even after a rename."""
     secret_names: dict[str, str] = {}
-    """The spec's `secrets`, stored outside `spec` so that earlier versions ignore them."""
+    """The spec's `secrets`. The previous release reads and writes them only here."""
 
     def writer(self, path: Path) -> Callable[[], None]:
-        """Returns a function that atomically writes the current state to `path`, or raises OSError.
-
-        Spec keys that earlier versions would reject are omitted.
-        """
+        """Returns a function that atomically writes the current state to `path`, or raises OSError."""
         fields = msgspec.to_builtins(self) | {"secret_names": self.spec.secrets}
-        for key in LATER_KEYS:
-            del fields["spec"][key]
         return partial(write_file, path, msgspec.json.encode(fields), durable=False)
 
 

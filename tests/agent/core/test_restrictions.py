@@ -37,7 +37,7 @@ METHODS_WITHOUT_EFFECT = {
         daemons defects disks du failures hardware images jobs operators orders patches processes reach search secrets
         services specs suggestions unconfirmed unwatched usage test_contact ping_port""",
     "report states and metrics": """nodes node last meshes resolve doctor keys spec spec_text holders events follow
-        watch others_events audit past history unsendable alert_rules dead_failures service_named mask_secrets
+        watch others_events audit past history unsendable alert_rules service_named mask_secrets
         service_history own_service_history job_obstacles
         own_alerts own_chains own_changes own_checks own_config own_contacts own_daemons own_defects own_disks
         own_events own_failures own_hardware own_history own_past own_patches own_ping_port own_refusals own_services

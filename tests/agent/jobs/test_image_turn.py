@@ -16,6 +16,7 @@ from agent.jobs.host_turn import CHECK_S
 from agent.jobs.job_state import Turns
 from agent.patches.package_state import Plan, StaleUnits
 from discovery.errors import LocalError
+from discovery.versions import LEVEL
 from tests.agent.images.update.model_engine import ModelEngine, Registry, install
 from tests.agent.jobs.fake_host import CURRENT
 from tests.agent.jobs.fake_mesh import RUN
@@ -209,18 +210,22 @@ def test_registry_error_fails_a_manual_job_and_is_reported_by_a_window(mesh, hos
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_all_hosts_get_one_image_despite_releases_restarts_power_cuts_and_retries(mesh, registry, seed):
+def test_all_hosts_get_one_image_despite_releases_upgrades_restarts_power_cuts_and_retries(
+    mesh, registry, seed
+):
     rng = random.Random(seed)
     volumes = [host.containers.volumes() for host in mesh.hosts]
     mesh.start(UPDATE, " ".join(rng.sample("abc", 3)))
     for number in range(200):
         mesh.run(rng.uniform(0.1, 3))
         host = rng.choice(mesh.hosts)
-        event = rng.choice(["release", "restart", "cut"]) if number < 20 else None
+        event = rng.choice(["release", "restart", "cut", "upgrade"]) if number < 20 else None
         if event == "release":
             registry.release("app", f"v{number}")
         elif event == "restart":
             host.restart_agent(is_clean=False)
+        elif event == "upgrade":
+            host.set_record(level=rng.choice((LEVEL, LEVEL + 1)))
         elif event == "cut":
             host.containers.cut_at = host.containers.changes + rng.randrange(1, 15)
         row = mesh.row

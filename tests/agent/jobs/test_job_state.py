@@ -40,7 +40,7 @@ def job(*batches: list[str], others: tuple[str, ...] = (), **more: Any) -> Job:
 
 
 def step(host: str, stage: str, **more: Any) -> dict[str, Any]:
-    return {"job": ID, "host": host, "stage": stage, "began_ms": 1, "at_ms": 2, **more}
+    return {"job": ID, "host": host, "stage": stage, "turn_ms": 0, "began_ms": 1, "at_ms": 2, **more}
 
 
 def known_jobs(*steps: dict[str, Any], by: str | None = None) -> KnownJobs:
@@ -238,8 +238,8 @@ def test_hosts_of_two_batches_never_work_at_the_same_time(seed: int) -> None:
 
 
 def test_step_is_short_in_the_chain() -> None:
-    plain = HostStep(job=ID, host=A, stage="drain", began_ms=1, at_ms=2)
-    assert set(msgspec.to_builtins(plain)) == {"job", "host", "stage", "began_ms", "at_ms"}
+    plain = HostStep(job=ID, host=A, stage="drain", turn_ms=0, began_ms=1, at_ms=2)
+    assert set(msgspec.to_builtins(plain)) == {"job", "host", "stage", "turn_ms", "began_ms", "at_ms"}
 
 
 def test_forget_drops_unlisted_jobs_and_knows_which_it_may_lack() -> None:
@@ -257,8 +257,7 @@ def test_forget_drops_unlisted_jobs_and_knows_which_it_may_lack() -> None:
 @pytest.mark.parametrize(
     ("fields", "expected_ms"),
     [
-        ({"began_ms": 1000, "at_ms": 4000}, 59_000),
-        ({"began_ms": 9000, "at_ms": 4000}, 56_000),
+        ({"turn_ms": 3000, "at_ms": 4000}, 59_000),
         ({"turn_ms": 0, "at_ms": 4000}, 56_000),
         ({"turn_ms": 7, "at_ms": 180_000}, 7),
         ({"turn_ms": 7, "at_ms": 180_001}, 10_000),

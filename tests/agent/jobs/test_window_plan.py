@@ -207,7 +207,9 @@ def test_failed_patch_by_hand_holds_windows_while_its_host_is_out_of_service():
     assert blocks_windows(Job(args, "ann", START, b"", window=window), failed, HERE)
     command = msgspec.structs.replace(args, patch=None, argv=["true"])
     assert not blocks_windows(Job(command, "ann", START, b""), failed, drained)
-    upgraded = HostStep(job="j", host=id_text(B.id), stage="done", packages="web 1 → 2", began_ms=0, at_ms=0)
+    upgraded = HostStep(
+        job="j", turn_ms=0, host=id_text(B.id), stage="done", packages="web 1 → 2", began_ms=0, at_ms=0
+    )
     assert blocks_windows(by_hand, Progress({upgraded.host: upgraded}, failed.failed), HERE)
     assert blocks_windows(
         by_hand, Progress({upgraded.host: upgraded}, {upgraded.host: "check failing"}), HERE
@@ -256,7 +258,9 @@ def test_failing_source_is_reported_by_the_first_window_and_again_after_it_has_w
     window, args = plan_window(entry(on='"node=a"'), START, HERE)
     job, host, jobs = Job(args, "ann", START, b"", window=window), id_text(A.id), {}
     for number, unread in enumerate((["sec"], ["sec"], ["sec", "pve"], [], ["sec"])):
-        step = HostStep(job="j", host=host, stage="done", status=0, unread=unread, began_ms=0, at_ms=0)
+        step = HostStep(
+            job="j", turn_ms=0, host=host, stage="done", status=0, unread=unread, began_ms=0, at_ms=0
+        )
         jobs[str(number)] = job, Progress({host: step})
     rows = [
         JobRow(row, 0.0) for row in reversed(job_rows(jobs, MeshView("lab", NAMES, (), NAMES.get, START)))

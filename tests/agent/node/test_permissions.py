@@ -121,7 +121,6 @@ METHODS: dict[str, set[str]] = {
             "own_disks",
             "own_hardware",
             "own_unwatched",
-            "dead_failures",
             "own_past",
             "own_history",
             "own_events",

@@ -96,7 +96,7 @@ def test_report_has_the_services_and_failures_of_the_host(
     assert [row["reason"] for row in report.failure_rows({}, 0)] == reasons
 
 
-def test_report_of_an_older_agent_leaves_services_and_failures_unknown():
+def test_report_without_services_and_failures_leaves_them_unknown():
     report = decode_report(Copy(b'{"at_ms": 1}  ', "n2", 0))
     assert report.service_rows({}) is None
     assert report.failure_rows({}, 0) is None

@@ -58,12 +58,6 @@ def test_unexpected_access_is_reported(rows, ok, phrase):
     assert phrase in text
 
 
-def test_host_that_cannot_be_asked_is_a_warning():
-    [(result, text)] = results(ADMIN, old=["web-3"])
-    assert result is None
-    assert text.startswith("web-3: an older version")
-
-
 def test_active_spec_of_a_revoked_key_is_a_warning():
     spec = Spec("op", "sha256", "ops2", BEGINNING, NOW_MS, fingerprint(OPS2))
     assert [ok for ok, _ in results(ADMIN, row(OPS2, "ops2"), spec=spec)] == [True]

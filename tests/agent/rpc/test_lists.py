@@ -60,12 +60,12 @@ def test_invalid_row_costs_only_itself_and_keys_of_a_later_version_are_passed_on
 
 
 @pytest.mark.slow
-def test_cut_is_said_for_this_node_and_for_one_that_cuts_without_a_word() -> None:
+def test_cut_is_said_for_this_node_and_for_another() -> None:
     full = [UNIT] * ROWS_PER_NODE
-    others = {"released": {"rows": full}, "exactly-full": {"rows": full, CUT: {}}}
+    others = {"b": {"rows": full, CUT: {"b": ROWS_PER_NODE}}, "exactly-full": {"rows": full, CUT: {}}}
     found = Listing.join(*call(SERVICES.name, [*full, UNIT], others))
     assert len(found.rows) == 3 * ROWS_PER_NODE
-    assert [(note.node, note.code) for note in found.notes] == [("me", CUT), ("released", CUT)]
+    assert [(note.node, note.code) for note in found.notes] == [("me", CUT), ("b", CUT)]
 
 
 @pytest.mark.parametrize("method", ["services", "own_services", "unconfirmed"])
@@ -97,20 +97,19 @@ def test_refresh_is_refused_by_a_host_that_only_observes_and_passed_on_to_others
         call(SERVICES.own_method.name, [UNIT], {}, asked, "observe")
 
 
-def test_unread_sources_arrive_typed_and_as_notes_also_from_0_4_0() -> None:
+def test_unread_sources_arrive_typed_and_as_notes() -> None:
     silent = UnreadSource("systemd", "systemd: no answer", 5000, 120_000)
     own = Report([UNIT], unread=[silent, UnreadSource("containers", "docker is stopped", is_absent=True)])
     (answer,) = call("own_services", own, {}, {"brief": True})
     assert answer["notes"] == ["systemd: no answer; last read 2 min ago"]
     others = {
         "b": answer,
-        "released": {"rows": [], "notes": ["podman: no answer yet", "hidden"]},
+        "c": {"rows": [], "notes": ["hidden"], UNREAD: []},
         "odd": {"rows": [], UNREAD: [{"source": 7}]},
     }
     found = Listing.join(*call(SERVICES.name, [], others))
     assert [(each.node, each.source, each.age_ms, each.is_absent) for each in found.unread] == [
         ("b", "systemd", 120_000, False),
         ("b", "containers", None, True),
-        ("released", "podman", None, False),
     ]
-    assert [note.code for note in found.notes] == [UNREAD, UNREAD, None] and not found.more
+    assert [note.code for note in found.notes] == [UNREAD, None] and not found.more

@@ -6,10 +6,11 @@ from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
 
+from agent.core.api.operations import INVITE
 from agent.core.ops.message import NAMESPACE
 from agent.rpc.op_methods import OpMethods
 from discovery import sshsig
-from discovery.errors import Refused, Unreachable
+from discovery.errors import Refused, RemoteError, Unreachable
 from discovery.identity import id_text
 from discovery.sshkey import blob_of
 from tests.agent.chain.chain_records import NODES, OPS1, mesh_op
@@ -75,5 +76,6 @@ def test_token_is_issued_only_for_an_accepted_op_and_is_bound_to_its_signer():
     assert node.submit.await_args.args[3] == "192.0.2.7"
     node.submit.return_value = {"result": "refused", "code": "role", "reason": "no", "op_id": "id"}
     assert refusal_code(node.methods.invite, LINK, request) == "role"
-    assert refusal_code(node.methods.invite, LINK, {}) == "unsigned"
+    with pytest.raises(RemoteError, match="invalid request"):
+        INVITE.decode_request({"ttl_ms": 1000})
     node.claim_token.assert_awaited_once_with("id", "SHA256:x", blob_of(OPS1.pub_openssh()))

@@ -99,7 +99,5 @@ def test_changes_of_a_dead_node_are_those_before_its_death() -> None:
         ({"id": id_text(2), "state": "degraded"}, "home", None, None),
     ],
 )
-def test_well_other_and_older_nodes_say_what_they_know(
-    row: Any, login: str, reported: Any, shown: Any
-) -> None:
+def test_well_and_other_nodes_say_what_they_know(row: Any, login: str, reported: Any, shown: Any) -> None:
     assert page_of(row, login=login, reported=reported)["changes"] == shown

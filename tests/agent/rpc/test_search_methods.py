@@ -94,9 +94,7 @@ def search(
 ) -> list[dict[str, Any]]:
     """Returns the frames of a search by a person with that role, on a node that sees five others."""
     members = [
-        SimpleNamespace(
-            id=at, record=SimpleNamespace(name=name, mesh="lab", level=3, back_within_s=0, fresh=True)
-        )
+        SimpleNamespace(id=at, record=SimpleNamespace(name=name, mesh="lab"))
         for at, name in enumerate(("well", "same-host", "old", "silent", "busy"), 1)
     ]
 
@@ -109,6 +107,8 @@ def search(
             case "silent":
                 return None
         rows = [hit(2, "service" if request["part"] == "host" else "log"), {"no": "hit"}]
+        if request["part"] != "host" and not request["service_logs"]:
+            rows = []
         boot = "another host" if request["part"] == "host" else None
         return {
             "rows": rows,
@@ -159,7 +159,7 @@ def test_search_merges_all_nodes_and_names_those_not_searched() -> None:
         ("same-host", "log"), ("well", "log"), ("well", "service"),
     ]  # fmt: skip
     assert {name for frame in frames for name in frame["old_builds"]} == {"old"}
-    assert {name for frame in frames for name in frame["silent"]} == {"silent", "busy"}
+    assert {name for frame in frames for name in frame["silent"]} == {"silent", "busy", "old"}
     assert Unanswered.read(*frames).lines()[:2] == [
         "no response from 1 node: silent",
         "busy refused: too many calls (busy)",
@@ -172,7 +172,7 @@ def test_selected_nodes_alone_are_searched_and_the_records_about_them() -> None:
     assert [row["node"] for frame in frames for row in frame["rows"]] == ["gone"]
 
 
-def test_logs_need_the_role_operate_also_those_that_an_older_node_finds() -> None:
+def test_logs_need_the_role_operate() -> None:
     by_role = {
         role: {row["where"] for frame in search({"text": "boom"}, role) for row in frame["rows"]}
         for role in ("observe", "operate")

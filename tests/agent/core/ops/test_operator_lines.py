@@ -172,7 +172,7 @@ def test_any_options_before_a_key_give_at_most_observe(options: str) -> None:
 
 def test_comment_names_the_operator_and_the_fingerprint_does_where_there_is_none() -> None:
     lines, _ = parse_operators(f"{KEY} ops1 \x07@laptop\n{OTHER}")
-    assert match_operator(lines, blob_of(KEY), None, NOW_MS).comment == "ops1 ?@laptop"
+    assert match_operator(lines, blob_of(KEY), None, NOW_MS).comment == r"ops1 \x07@laptop"
     operator = match_operator(lines, blob_of(OTHER), None, NOW_MS)
     assert operator.comment == operator.fingerprint == fingerprint(blob_of(OTHER))
 

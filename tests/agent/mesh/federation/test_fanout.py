@@ -101,21 +101,19 @@ def test_reach_and_lists_tell_busy_from_old_and_silent() -> None:
     asyncio.run(run())
 
 
-def test_failures_of_dead_nodes_need_second_call_for_old_builds_only() -> None:
+def test_failure_of_a_dead_node_is_listed_once() -> None:
     asked: list[tuple[str, str]] = []
     failure = {"node_id": "a0", "at_ms": 1, "reason": "boom"}
 
     async def call(member: Any, method: Any, request: Any, timeout_s: float) -> Any:
         asked.append((member.record.name, method.name))
-        if method.name == "dead_failures":
-            return {"rows": [failure]}, "direct"
-        return {"rows": []} | ({} if member.record.name == "released" else {"dead": [failure]}), "direct"
+        return {"rows": [], "dead": [failure]}, "direct"
 
     members = {
         at: SimpleNamespace(
             present=True, id=at, record=SimpleNamespace(name=name, mesh="lab", kind="compute")
         )
-        for at, name in enumerate(("released", "now"))
+        for at, name in enumerate(("a", "b"))
     }
     following = SimpleNamespace(reading=contextlib.nullcontext, ready=ready)
     meshes = SimpleNamespace(directory_client=following, mesh_names=lambda mesh: None, remote_nodes=list)
@@ -148,8 +146,4 @@ def test_failures_of_dead_nodes_need_second_call_for_old_builds_only() -> None:
 
     rows = asyncio.run(run())
     assert [row["at_ms"] for row in rows] == [1], "each failure is told once"
-    assert sorted(asked) == [
-        ("now", "own_failures"),
-        ("released", "dead_failures"),
-        ("released", "own_failures"),
-    ]
+    assert sorted(asked) == [("a", "own_failures"), ("b", "own_failures")]

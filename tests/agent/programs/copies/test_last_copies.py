@@ -8,7 +8,6 @@ from types import SimpleNamespace
 from typing import Any
 
 from agent.programs.copies.last_copies import FIND_NODES_MAX, LastCopies
-from discovery.errors import Refused
 from discovery.rpc import Method
 
 ME, DEAD = 1, 2
@@ -21,7 +20,6 @@ class Mesh:
         self.members = {node: self._member(node) for node in range(ME, count + 1)}
         self.local = self.members[ME]
         self.copies: dict[int, tuple[bytes, int]] = {}
-        self.old = set[int]()
         self.asked: list[int] = []
 
     @staticmethod
@@ -31,8 +29,6 @@ class Mesh:
 
     async def call(self, member: Any, method: Method[Any, Any], params, timeout_s: float) -> tuple[Any, str]:
         self.asked.append(member.id)
-        if member.id in self.old:
-            raise Refused("unknown_method", method.name)
         data, age_ms = self.copies.get(member.id, (None, None))
         return {"data": data, "age_ms": age_ms}, "direct"
 
@@ -55,13 +51,3 @@ def test_large_mesh_is_not_asked_as_a_whole(tmp_path: Path) -> None:
     mesh = Mesh(500)
     assert asyncio.run(mesh.copies_of(ME, tmp_path).find(DEAD, "last_seen")) is None
     assert len(mesh.asked) == len(set(mesh.asked)) == FIND_NODES_MAX
-
-
-def test_older_nodes_keep_nothing_and_the_next_ones_take_their_place(tmp_path: Path) -> None:
-    mesh = Mesh(10)
-    copies = mesh.copies_of(ME, tmp_path)
-    first = [member.id for member in copies.backup_nodes()]
-    mesh.old = {first[0]}
-    asyncio.run(copies.put("last_seen", b"{}"))
-    second = [member.id for member in copies.backup_nodes()]
-    assert first[0] not in second and first[1] in second and len(second) == 2
