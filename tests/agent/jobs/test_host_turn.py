@@ -369,7 +369,7 @@ def test_output_is_cut_to_its_last_printable_lines():
     assert last_lines(b"x" * 300) == "x" * 300
     assert last_lines((b"x" * 301 + b"\n") * 9 + b"end") == ("x" * 299 + "…\n") * 6 + "end"
     assert "\a" not in last_lines(b"a\ab")
-    assert last_line("first\n a\a" + "x" * 300 + "\n \n") == "a?" + "x" * 198
+    assert last_line("first\n a\a" + "x" * 300 + "\n \n") == "a" + "x" * 198
 
 
 @pytest.mark.parametrize(("drain", "daemons"), [(True, []), (False, ["db"])])

@@ -243,7 +243,7 @@ def test_minority_begins_no_host(mesh):
 # --- the coordinating node
 
 
-@pytest.mark.parametrize("record", [{"state": State.JOINING}, {"state": State.UPDATING}, {"level": 3}])
+@pytest.mark.parametrize("record", [{"state": State.JOINING}, {"state": State.UPDATING}])
 def test_unfit_node_does_not_coordinate(mesh, host, record):
     host.set_record(**record)
     mesh.play(PATCH, "c")

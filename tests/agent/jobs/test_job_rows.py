@@ -18,7 +18,9 @@ def rows(*jobs, now_ms=50, drained=()):
 
 
 def test_hosts_have_their_batch_times_and_retries():
-    reports = progress(step(A, "done", began_ms=9, at_ms=4), step(B, "run", began_ms=10, at_ms=30))
+    reports = progress(
+        step(A, "done", began_ms=9, at_ms=4), step(B, "run", turn_ms=20, began_ms=10, at_ms=30)
+    )
     (row,) = rows((job([A, B], [C], retries={C: 2}), reports))
     keys = ("node_id", "batch", "began_at_ms", "took_ms", "turn_ms", "retries")
     assert [[host[key] for key in keys] for host in row["hosts"]] == [

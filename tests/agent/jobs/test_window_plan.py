@@ -152,7 +152,14 @@ def run_window(now_ms, *steps):
     window, args = plan_window(entry(), START, HERE)
     job, known = Job(args, "ann", START, b"", window=window), KnownJobs()
     for number, (writer, host, fields) in enumerate(steps):
-        body = {"job": JOB, "host": id_text(host.id), "began_ms": START, "at_ms": START + number, **fields}
+        body = {
+            "job": JOB,
+            "host": id_text(host.id),
+            "turn_ms": 0,
+            "began_ms": START,
+            "at_ms": START + number,
+            **fields,
+        }
         known.apply(Position(START, number, writer.id, number), body)
     progress = known.progress(JOB)
     (row,) = job_rows({JOB: (job, progress)}, MeshView("lab", NAMES, (), NAMES.get, now_ms))

@@ -21,10 +21,9 @@ def row(key, name, role="admin", options="", **more):
 ADMIN = row(OPS1, "ops1")
 
 
-def results(*rows, old=(), spec=None):
+def results(*rows, spec=None):
     listing = Listing(msgspec.to_builtins(rows), row_type=ListedOperator)
     listing.more["own_keys"] = {"0" * 16: fingerprint(STRANGER)}
-    listing.missing.old.update(old)
     return [(check["ok"], check["text"]) for check in access_checks(listing, spec, NOW_MS)]
 
 

@@ -74,7 +74,7 @@ def test_nodes_without_valid_answer_are_reported(monkeypatch: pytest.MonkeyPatch
     assert Unanswered.read(fields).lines() == [
         "no response from 3 nodes: away, odd, stopped",
         "busy refused: too many calls (busy)",
-        "old runs an older version that can't do this; upgrade its host with `qd deploy`",
+        "old runs another version of Quarterdeck; finish the upgrade with `qd deploy`",
     ]
 
 
