@@ -7,14 +7,12 @@ import re
 from collections.abc import Callable, Collection, Iterable, Iterator
 from functools import partial
 
-from agent.core.ops.check_kinds import CHECK_KINDS, HTTP_KEYS, kind_of_url
+from agent.core.ops.check_kinds import CHECK_KINDS, HTTP_KEYS
 from agent.core.ops.endpoint import Endpoint, check_header_name, is_header_value, parse_check_url
 from agent.core.quantities import duration_ms, duration_text
-from agent.spec.compat import KEYS_SINCE_0_6
 from agent.spec.schedule import check_schedule, check_timezone
 from agent.spec.selector import read_selector
 from agent.spec.spec_file import CheckSpec, Pause
-from discovery import levels
 
 EVERY_MS = 60_000
 EVERY_MIN_MS = 2_000
@@ -35,8 +33,6 @@ URL_KEYS = tuple(dict.fromkeys((*HTTP_KEYS, "every", "timeout", "count", *PROTOC
 HEARTBEAT_KEYS = ("grace", "timezone", "good", "token")
 COMMAND_KEYS = ("user", "every", "timeout", "failures")
 KEYS_OF_KIND = {"url": URL_KEYS, "heartbeat": HEARTBEAT_KEYS, "command": COMMAND_KEYS}
-KEYS_SINCE_0_5 = ("method", "body", "headers", "absent", "redirects", "failures", "pause", "good", "token")
-"""The keys of a check that version 0.4.0 can't read."""
 TOKEN = re.compile(rb"[\w-]{10,64}")
 """The required format of the secret that a heartbeat's `token` refers to."""
 
@@ -72,19 +68,6 @@ def http_statuses(check: CheckSpec) -> tuple[int, ...]:
             )
         statuses += range(int(bounds[1]), int(bounds[2]) + 1)
     return tuple(dict.fromkeys(statuses))
-
-
-def required_level(check: CheckSpec) -> int:
-    """Returns the lowest feature level (agent capability number) that supports the check's settings and URL scheme."""
-    has_range = any(isinstance(status, str) for status in check.status or ())
-    if has_range or non_default_keys(check, KEYS_SINCE_0_6["check"]):
-        level = levels.SPEC_0_6
-    elif non_default_keys(check, KEYS_SINCE_0_5):
-        level = levels.NEWER_CONDITIONS
-    else:
-        level = levels.CHECKS
-    kind = kind_of_url(check.url or "")
-    return level if kind is None else max(level, kind.level)
 
 
 def period_ms(check: CheckSpec) -> int | None:

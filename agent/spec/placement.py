@@ -5,9 +5,6 @@ daemon's name and the node id (rendezvous hashing). So equal views give equal pl
 go to the next in rank, and a joining node takes no daemons from others. While views differ, a daemon may briefly run
 on one node too many; `HandoverDelay` prevents it from running on too few.
 
-Nodes of version 0.2.0 and earlier use only the rank, and so do take daemons when they join. Newer nodes compute
-which slots those nodes will take, and fill the rest.
-
 A daemon with `resources` goes only to nodes with enough free capacity. Existing reservations (`keeps` in the member
 record) come first, then daemons that are bound to a node, then all others, each group by name. Such a daemon
 therefore moves only if its node leaves or is drained, if its entry changes, or if another daemon on its node needs
@@ -57,8 +54,6 @@ class Candidate(msgspec.Struct, frozen=True):
     workstation: bool = False
     runs: frozenset[str] = frozenset()
     """The daemons with a `count` that run on the node and aren't in `keeps`."""
-    by_rank: bool = False
-    """True if the node runs version 0.2.0 or earlier, which places daemons by hash rank alone."""
 
 
 def may_run(state: str, maintenance: str) -> bool:
@@ -111,10 +106,6 @@ class _EligibleNodes(msgspec.Struct, frozen=True):
     free: frozenset[int]
     """Ids of the nodes that are not cordoned."""
     cordoned: tuple[Candidate, ...]
-    by_rank: frozenset[int]
-    """Ids of the nodes of version 0.2.0 or earlier, which place daemons by hash rank alone."""
-    newer_free: frozenset[int]
-    """Ids of the nodes that aren't cordoned and are newer than version 0.2.0."""
 
     @classmethod
     def select(cls, on: str, candidates: Iterable[Candidate]) -> _EligibleNodes:
@@ -124,16 +115,11 @@ class _EligibleNodes(msgspec.Struct, frozen=True):
             (node for node in candidates if node.eligible and selector.matches(node)),
             key=lambda node: node.id,
         )
-        free = frozenset(node.id for node in nodes if not node.cordoned)
-        # Nodes of version 0.2.0 or earlier are tracked separately, because they place daemons by hash rank alone.
-        by_rank = frozenset(node.id for node in nodes if node.by_rank)
         return cls(
             ids=tuple(node.id for node in nodes),
             by_id={node.id: node for node in nodes},
-            free=free,
+            free=frozenset(node.id for node in nodes if not node.cordoned),
             cordoned=tuple(node for node in nodes if node.cordoned),
-            by_rank=by_rank,
-            newer_free=free - by_rank if by_rank else free,
         )
 
 
@@ -343,39 +329,19 @@ class Planner:
         count = stop.available_slots(wanted_count(spec))
         if count is None:
             return eligible.ids
-        by_rank: Collection[int] = ()
-        if eligible.by_rank:
-            # Old nodes take the slots that their own algorithm gives them. Newer nodes fill the rest.
-            by_rank = eligible.by_rank.intersection(
-                self._choose(spec, eligible, stop, count, rank_alone=True)
-            )
-        others = self._choose(spec, eligible, stop, count - len(by_rank))
-        return tuple(sorted([*by_rank, *others]))
+        return tuple(sorted(self._choose(spec, eligible, stop, count)))
 
     def _choose(
-        self,
-        spec: DaemonSpec,
-        eligible: _EligibleNodes,
-        stop: _Stops,
-        count: int,
-        *,
-        rank_alone: bool = False,
+        self, spec: DaemonSpec, eligible: _EligibleNodes, stop: _Stops, count: int
     ) -> Collection[int]:
         """Chooses up to `count` nodes for a daemon.
 
         Nodes where an operator stopped the daemon come first, so that it isn't started elsewhere instead. Then come
         cordoned nodes that run it, other nodes that run it, and the remaining uncordoned nodes by hash rank.
-
-        Nodes of version 0.2.0 or earlier are excluded, unless `rank_alone` is set. That option reproduces their
-        algorithm, which doesn't prefer an uncordoned node for already running the daemon.
         """
         pinned = {c.id for c in eligible.cordoned if spec.name in c.keeps} | stop.here
         free = eligible.free
-        runners = frozenset[int]()
-        if not rank_alone:
-            pinned -= eligible.by_rank
-            free = eligible.newer_free
-            runners = self._runners.get(spec.name, runners) & free
+        runners = free & self._runners.get(spec.name, frozenset())
         if len(pinned) >= count:
             return heapq.nlargest(count, pinned, key=lambda n: (n in stop.here, _rank_hash(spec.name, n)))
 

@@ -103,32 +103,3 @@ def needs_hosts(locator: Locator, schema: Schema) -> bool:
     return any(
         term.kind == "tag" or is_host_kind(term, schema) or split_joined(term) for term in locator.terms
     )
-
-
-def reinterpreted_terms(locator: Locator, schema: Schema) -> list[Term]:
-    """Returns the terms that may select different rows now than they did in version 0.5.0."""
-    return [term for term in locator.terms if _is_reinterpreted(term, locator.view, schema)]
-
-
-def _is_reinterpreted(term: Term, view: str | None, schema: Schema) -> bool:
-    """Returns True if a filter term may match different rows now than in version 0.5.0.
-
-    Each branch detects one filter feature that was added after that version.
-    """
-    values = split_values(term.value)
-    # Selecting rows by the tags or kind of their host, as in `disks kind:compute`.
-    if "node" in schema and needs_hosts(Locator(view, (term,)), schema):
-        return True
-    if term.kind == "tag":
-        # Alternatives (`tag.zone=a,b`) and patterns (`tag.zone=eu-*`). A lone `*` has kept its meaning.
-        return len(values) > 1 or (has_wildcard(term) and term.value != "*")
-    if has_wildcard(term):
-        return True
-    if term.kind != "compare":
-        return False
-    if term.column == "node":
-        # Version 0.5.0 didn't match node ids.
-        return any(re.fullmatch("[0-9a-f]{16}", value) for value in values)
-    # An exact name such as `nginx` now also matches the unit `nginx.service`.
-    lists_units = view in ("daemons", "failures") and term.column in UNIT_COLUMNS
-    return lists_units and not all(value.endswith(".service") for value in values)

@@ -84,9 +84,6 @@ class Locator:
     def with_hosts(self, find_host: FindHost | None) -> Locator:
         return replace(self, find_host=find_host)
 
-    def as_legacy(self) -> Locator:
-        return replace(self, is_literal=True)
-
     def with_sort(self, *sort: tuple[str, bool]) -> Locator:
         return replace(self, sort=sort)
 

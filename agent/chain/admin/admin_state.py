@@ -12,7 +12,6 @@ from agent.chain.hlc import BEGINNING, Position
 from agent.core.ops.exec_args import Confirm
 from agent.core.ops.job_args import JobArgs, Window
 from agent.core.ops.operator_lines import Line, parse_operators
-from discovery import levels
 from discovery.errors import LocalError
 from discovery.sshkey import PublicKey
 
@@ -191,11 +190,6 @@ class Job(msgspec.Struct, frozen=True):
     def missed(self) -> str | None:
         """The reason why the job's patch window was missed, or None."""
         return self.window.missed if self.window else None
-
-    @property
-    def level(self) -> int:
-        """The minimum feature level that a node needs to understand all ops of this job."""
-        return max(self.args.level, levels.SETTLING) if self.retries else self.args.level
 
 
 class LockOut(msgspec.Struct, frozen=True):

@@ -12,7 +12,6 @@ from agent.core.lists.listing import Query
 from agent.core.settings.config import load
 from agent.rpc import unwatched
 from agent.rpc.setting_rows import setting_rows
-from agent.spec.compat import needed_levels
 from agent.spec.parser import read_spec
 from agent.spec.placement import Candidate
 
@@ -29,10 +28,6 @@ def effective(folder=None, **flags):
     settings = HostSettings(load({"mesh": "lab", **flags}, folder, {}))
     settings.update(read_spec(SPEC).host, Candidate(1, "db-1", "compute", {"role": "db"}))
     return {row.key: (row.value, row.source) for row in setting_rows(settings, {})}
-
-
-def test_check_images_needs_0_7_even_if_it_is_false():
-    assert max(needed_levels("[[host]]\ncheck_images = false")) == (7, "`check_images` in [[host]]")
 
 
 def test_lists_are_merged_and_the_last_matching_value_wins():

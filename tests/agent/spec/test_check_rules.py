@@ -8,10 +8,8 @@ import pytest
 
 from agent.checks.probers import Host
 from agent.process.masking import Source, mask
-from agent.spec.check_rules import every_ms, grace_ms, http_statuses, period_ms, timeout_ms
+from agent.spec.check_rules import every_ms, grace_ms, http_statuses, non_default_keys, period_ms, timeout_ms
 from agent.spec.check_warnings import check_warnings
-from agent.spec.compat import needed_levels, unsupported_keys
-from agent.spec.compat_0_4 import newer_parts
 from agent.spec.lint import lint_spec
 from agent.spec.parser import read_spec
 from discovery.errors import LocalError
@@ -131,9 +129,9 @@ def test_two_heartbeats_cannot_share_a_token() -> None:
     ],
     ids=lambda keys: keys.split("\n")[1].split()[0],
 )
-def test_new_key_is_read_and_named_as_too_new_for_0_4_0(keys: str) -> None:
+def test_optional_key_is_read(keys: str) -> None:
     key = keys.split("\n")[1].split()[0]
-    assert list(newer_parts(read_spec(second(keys)))) == [f"`{key}` of a check"]
+    assert list(non_default_keys(read_spec(second(keys)).check[1], [key])) == [key]
 
 
 def test_second_use_of_a_name_and_check_number_1001_are_refused_with_their_lines() -> None:
@@ -199,14 +197,9 @@ def test_refusal_of_a_login_shows_a_command_that_makes_one_line() -> None:
     assert (header, rest) == ("Basic bWU6" + "eCUk" * 30 + "\n", "qd secrets set login")
 
 
-def test_older_versions_are_asked_about_a_spec_with_checks() -> None:
-    assert unsupported_keys('[[alert]]\nname = "a"\nwhen = "fleet"\n' + FIRST) == "[[check]]"
-
-
-def test_status_range_is_expanded_and_needs_0_6() -> None:
+def test_status_range_is_expanded() -> None:
     text = f'[[check]]\nname = "a"\n{URL}status = ["200-202", 401]'
     assert http_statuses(read_spec(text).check[0]) == (200, 201, 202, 401)
-    assert list(needed_levels(text)) == [(6, "a range in `status` of a [[check]]")]
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from agent.programs.copies import user_chains
-from agent.spec.compat import unsupported_keys
 from agent.spec.parser import ENTRIES_MAX, SPEC_MAX_BYTES, read_spec
 from agent.spec.placement import Candidate
 from agent.spec.selector import read_selector
@@ -403,7 +402,6 @@ def test_unit_and_container_without_a_count_run_on_all_nodes(text: str, adopts: 
     assert (found.adopts, found.all, found.count) == (adopts, True, None)
     counted = adopted(f"{text}\ncount = 2")
     assert (counted.all, counted.count) == (False, 2)
-    assert unsupported_keys(f"[[daemon]]\nname = 'web'\n{text}") == f"`{adopts[0]}` of a daemon"
 
 
 @pytest.mark.parametrize(
@@ -424,7 +422,6 @@ def test_invalid_unit_or_container_is_refused_with_the_reason(text: str, printed
         adopted(text)
 
 
-def test_health_over_https_is_read_and_counts_as_new() -> None:
+def test_health_over_https_is_read() -> None:
     text = daemon("health={http='https://x/health'}")
-    assert unsupported_keys(text) == "https in `health.http` of a daemon"
     assert read_spec(text).daemon[0].health.http == "https://x/health"

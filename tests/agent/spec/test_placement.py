@@ -127,16 +127,6 @@ def test_joining_node_takes_no_daemon_that_runs_elsewhere(
     assert before == after or len(before) < count
 
 
-def test_node_of_version_0_2_0_gets_what_it_ranks_first_for() -> None:
-    view = [node(n, runs=frozenset({"web"} if n < 3 else ())) for n in range(1, 9)]
-    rank = placed(daemon(count=2), [replace(c, by_rank=True) for c in view])
-    for each in view:
-        mixed = [replace(c, by_rank=c is each, runs=frozenset() if c is each else c.runs) for c in view]
-        found = placed(daemon(count=2), mixed)
-        assert len(found) == 2 and (each.id in found) == (each.id in rank)
-        assert {1, 2} & set(found) - {each.id}
-
-
 @given(candidates, counts)
 def test_cordoned_node_loses_nothing_that_it_keeps_and_gains_nothing(
     view: list[Candidate], count: int

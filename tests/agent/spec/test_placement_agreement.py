@@ -5,7 +5,6 @@ when the test lets it come."""
 
 from __future__ import annotations
 
-from collections.abc import Collection
 from dataclasses import dataclass, field
 
 from hypothesis import given
@@ -30,12 +29,10 @@ class Agent:
 
     def look(self, now_ms: int) -> Plan:
         view = [self.me, *(other for other in self.reported.values() if other is not None)]
-        if self.me.by_rank:  # 0.2.0 takes all nodes for nodes of its own version
-            view = [replace(each, by_rank=True) for each in view]
         plan = self.planner.plan(self.spec, self.me.id, view)
         self.runs = self.settling.step(self.spec, plan, now_ms)
         taken_on = frozenset(name for name, spec in self.runs.items() if spec.resources)
-        others = self.runs.keys() - taken_on if not self.me.by_rank else ()
+        others = self.runs.keys() - taken_on
         self.me = replace(self.me, keeps=taken_on, runs=frozenset(others))
         return plan
 
@@ -92,17 +89,16 @@ steps = st.lists(
 )
 
 
-def agent(number: int, spec: FleetSpec, old: Collection[int] = ()) -> Agent:
-    """Returns a node; one whose number is in `old` runs version 0.2.0."""
+def agent(number: int, spec: FleetSpec) -> Agent:
     capacity = Capacity(2000 + 1000 * (number % 3), None)
-    return Agent(Candidate(number, f"n{number}", "compute", capacity=capacity, by_rank=number in old), spec)
+    return Agent(Candidate(number, f"n{number}", "compute", capacity=capacity), spec)
 
 
-@given(specs, specs, steps, st.sets(st.integers(1, 5)))
+@given(specs, specs, steps)
 def test_nodes_with_complete_views_agree_and_none_has_more_than_fits(
-    first: FleetSpec, second: FleetSpec, played: list[tuple[str, int, int, int]], old: set[int]
+    first: FleetSpec, second: FleetSpec, played: list[tuple[str, int, int, int]]
 ) -> None:
-    mesh = Mesh({number: agent(number, first, old) for number in range(1, 5)})
+    mesh = Mesh({number: agent(number, first) for number in range(1, 5)})
     for what, one, other, passed_ms in played:
         mesh.now_ms += passed_ms
         if what == "tell":
@@ -110,17 +106,16 @@ def test_nodes_with_complete_views_agree_and_none_has_more_than_fits(
         elif what == "kill":
             mesh.agents.pop(one, None)
         elif what == "join":
-            mesh.agents.setdefault(one, agent(one, second, old))
+            mesh.agents.setdefault(one, agent(one, second))
         elif one in mesh.agents:
             mesh.agents[one].spec = second if what == "spec" else mesh.agents[one].spec
             mesh.agents[one].look(mesh.now_ms)
-    plans = [plan for plan, number in zip(mesh.settle(second), mesh.agents, strict=True) if number not in old]
+    plans = mesh.settle(second)
     assert all(plan.placed == plans[0].placed for plan in plans)
     for number, each in mesh.agents.items():
         millicores = sum(spec.resources.millicores for spec in each.runs.values() if spec.resources)
         assert millicores <= (each.me.capacity.millicores or 0)
-        if plans:
-            assert each.runs.keys() == {name for name, ids in plans[0].placed.items() if number in ids}
+        assert each.runs.keys() == {name for name, ids in plans[0].placed.items() if number in ids}
     for daemon in second.daemon if plans else ():
         runners, count = mesh.runners(daemon.name), wanted_count(daemon)
         assert count is None or len(runners) <= count

@@ -4,7 +4,6 @@ import pytest
 
 from agent.spec.alert_rules import severity_of
 from agent.spec.builtin_alerts import routed_rules
-from agent.spec.compat import needed_levels, unsupported_keys
 from agent.spec.parser import read_spec
 from discovery.errors import LocalError
 from tests.agent.alerts.route.test_timetable import SHOP, route
@@ -57,10 +56,8 @@ def test_severity_of_an_alert_about_a_check(name, of_rule, of_check, expected):
     assert severity_of(rule, ["shop"]) == expected
 
 
-@pytest.mark.parametrize(("chars", "level"), [(64, 6), (65, 7), (2048, 7)])
-def test_route_takes_a_url_as_long_as_a_rule_does_unless_a_host_is_older(chars, level):
+@pytest.mark.parametrize("chars", [64, 2048])
+def test_route_takes_a_url_as_long_as_a_rule_does(chars):
     url = "json://127.0.0.1/".ljust(chars, "a")
     text = route([url])
     assert read_spec(text).route[0].to == [url]
-    assert max(needed_levels(text))[0] == level
-    assert ("more than 64 characters" in unsupported_keys(text)) == (level == 7)

@@ -12,9 +12,8 @@ from agent.alerts.evaluate.matchers import RuleMatcher, can_never_fire
 from agent.alerts.silence.silence_matcher import SilenceMatcher
 from agent.chain.admin.admin_state import Silence
 from agent.spec.alert_rules import AlertRule
-from agent.spec.compat import needed_levels, unsupported_keys
 from agent.spec.placement import Candidate
-from agent.spec.rule_coverage import changed_coverage, coverage_lines
+from agent.spec.rule_coverage import coverage_lines
 from agent.spec.selector import read_selector, space_warning
 from agent.spec.spec_file import AlertSpec
 from agent.views.host_terms import comma_warning
@@ -151,10 +150,6 @@ def test_exclusion_selects_no_console_or_workstation():
     assert not selector.matches(Candidate(9, "me", "compute", {}, workstation=True))
 
 
-def test_older_hosts_are_asked_about_the_spelling_of_filters():
-    assert "`on`" in unsupported_keys('[[daemon]]\non = "!node=a"')
-
-
 @pytest.mark.parametrize(
     "text", ["disks tag.role=web", "fleet node=web-*", "fleet tag.role=db,web", "disks kind:compute"]
 )
@@ -165,7 +160,7 @@ def test_literal_silence_expands_no_pattern_list_or_host(text, is_literal):
     assert matcher.matches("disk full", "/", rows, 0.0) is not is_literal
 
 
-def test_coverage_names_the_hosts_and_the_rules_that_changed():
+def test_coverage_names_the_hosts():
     conditions = {"a": "disks tag.role=web used>75", "b": "fleet tag.role=dns", "c": "daemons name=api"}
     alerts = [AlertSpec(name=name, when=when) for name, when in conditions.items()]
     assert list(coverage_lines(alerts, NODES)) == [
@@ -173,8 +168,6 @@ def test_coverage_names_the_hosts_and_the_rules_that_changed():
         "! alert b: no host matches `tag.role=dns`; `qd nodes` lists them",
         "alert c covers services of all hosts",
     ]
-    assert [line[0] for line in changed_coverage(alerts, daemons=["api"])] == ["a"]
-    assert [line[0] for line in changed_coverage(alerts, daemons=[])] == ["a", "c"]
 
 
 def test_all_selects_every_host_but_no_console_or_workstation() -> None:
@@ -183,8 +176,3 @@ def test_all_selects_every_host_but_no_console_or_workstation() -> None:
 
     nodes = [node("compute"), node("gateway"), node("console"), node("compute", workstation=True)]
     assert list(map(read_selector("all").matches, nodes)) == [True, True, False, False]
-
-
-@pytest.mark.parametrize("table", ["daemon", "check", "patch", "host", "route", "silence"])
-def test_all_needs_version_0_7_in_every_table(table: str) -> None:
-    assert next(needed_levels(f'[[{table}]]\non = "all"\n')) == (7, f'`on = "all"` in [[{table}]]')
