@@ -14,7 +14,6 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from agent.chain import Journal
-from agent.chain.journal.load_rollup import HOUR_MS
 from agent.chain.journal.postmortem import VITALS_KIND
 from agent.chain.journal.service_recorder import ServiceRecorder, own_periods
 from agent.chain.journal.service_rollup import Period, ServiceUsage
@@ -23,6 +22,7 @@ from agent.rpc.service_history import read_history
 from bench.figures import Figure
 from bench.fleet import Hangar
 from discovery.identity import Identity
+from discovery.time_units import HOUR_MS
 
 SIZES = (50, 500)
 HOURS = SERVICE_HISTORY_DAYS * 24

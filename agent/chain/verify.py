@@ -33,6 +33,7 @@ from agent.chain.record import (
 )
 from discovery.errors import RemoteError
 from discovery.identity import id_text, node_id
+from discovery.time_units import MINUTE_MS
 
 NUMBER_MAX = 2**40 - 1
 """Highest record number; no feed gets this long."""
@@ -159,7 +160,7 @@ def unused_number(now_ms: int) -> int:
     No feed sustains more than NUMBERS_PER_MINUTE. A node that has lost its own feed continues above this number,
     because reusing an old number would be a fork, and other nodes would freeze the feed.
     """
-    return max(0, now_ms // 60_000 - EPOCH_MINUTE) * NUMBERS_PER_MINUTE
+    return max(0, now_ms // MINUTE_MS - EPOCH_MINUTE) * NUMBERS_PER_MINUTE
 
 
 def resolves_fork(record: Record) -> bool:

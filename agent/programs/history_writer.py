@@ -13,7 +13,7 @@ import msgspec
 
 from agent.chain.journal.journal import Journal
 from agent.chain.journal.load_records import METRICS_KEY, sample_of
-from agent.chain.journal.load_rollup import HOUR_MS, ROLLUP_KIND, Rollup, extend_rollup, parse_rollup
+from agent.chain.journal.load_rollup import ROLLUP_KIND, Rollup, extend_rollup, parse_rollup
 from agent.chain.journal.postmortem import DAEMON_KIND, VITALS_KIND, Scalar, fold_postmortem
 from agent.chain.record import FAILURE_KIND_PREFIX, Failed
 from agent.core.failure_record import FailureRecord
@@ -21,6 +21,7 @@ from agent.core.host_metrics import displayed_disk_usage, metrics_of
 from agent.process.event_log import wall_ms
 from agent.programs.reconciler.snapshot import Snapshot
 from discovery.member import Vitals
+from discovery.time_units import HOUR_MS
 
 STORE_VITALS_EVERY_S = 60.0
 RECORDS_PER_HOUR = 256

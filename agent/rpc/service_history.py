@@ -8,7 +8,6 @@ from collections.abc import Collection, Iterable, Mapping
 
 import msgspec
 
-from agent.chain.journal.load_rollup import HOUR_MS
 from agent.chain.journal.service_recorder import own_periods, periods_in
 from agent.chain.journal.service_rollup import SERVICES_KIND, PackedPeriod, Period, merge_periods, unpack
 from agent.chain.replication.feed_store import FeedStore
@@ -28,6 +27,7 @@ from agent.spec.unit_names import possible_names
 from discovery.errors import Refused, RemoteError
 from discovery.identity import id_text
 from discovery.links import Link
+from discovery.time_units import HOUR_MS
 
 logger = logging.getLogger(__name__)
 

@@ -19,6 +19,8 @@ from agent.core.ops.secret_args import NAME_PATTERN
 from agent.core.quantities import duration_ms
 from agent.spec.spec_file import AlertSpec, RouteSpec
 from discovery.errors import LocalError
+from discovery.text import clean
+from discovery.time_units import WEEK_MS
 
 SCHEMES = ("json", "xml", "form")
 """URL schemes that are allowed in a spec. The first one works without extra packages."""
@@ -27,7 +29,7 @@ VIEWS = ("fleet", "map", "meshes", *(name for name, spec in LISTS.items() if spe
 SEARCH_WORDS = frozenset({"contacts", "operators", "orders", "processes", "secrets", "specs"})
 """Views that a condition can't use. As its first word, such a name is a word to search for in the fleet."""
 CONTACT = re.compile(NAME_PATTERN)
-MAX_FOR_MS = 7 * 24 * 3600 * 1000
+MAX_FOR_MS = WEEK_MS
 MIN_AGAIN_MS = 1000
 WARNING_BY_DEFAULT = frozenset({"certificate expires", "not watched", "unplanned reboot", "patch report"})
 
@@ -173,7 +175,7 @@ def _check_program(label: str, program: str) -> None:
     is_relative_path = "/" in program and not program.startswith("/")
     if not program or is_relative_path:
         raise LocalError(
-            f"{label}: `run`: {printable(program)!r} is relative; use an absolute path, or only the program's name"
+            f"{label}: `run`: '{excerpt(program)}' is relative; use an absolute path, or only the program's name"
         )
 
 
@@ -183,7 +185,7 @@ def check_receiver(to: str) -> None:
         _check_receiver_url(to)
     elif not CONTACT.fullmatch(to):
         raise LocalError(
-            f"{printable(to)!r} is not a contact; use one from `qd contacts`, or write json://HOST/PATH"
+            f"'{excerpt(to)}' is not a contact; use one from `qd contacts`, or write json://HOST/PATH"
         )
 
 
@@ -243,5 +245,6 @@ def check_mesh(alerts: list[AlertSpec], mesh: str) -> None:
             )
 
 
-def printable(text: str, max_chars: int = 160) -> str:
-    return "".join(c if c.isprintable() else "?" for c in text)[:max_chars]
+def excerpt(text: str, max_chars: int = 160) -> str:
+    """Returns the start of a rejected value, for an error message."""
+    return clean(text, escape=True)[:max_chars]

@@ -13,13 +13,14 @@ from agent.core.quantities import duration_ms, duration_text
 from agent.spec.schedule import check_schedule, check_timezone
 from agent.spec.selector import read_selector
 from agent.spec.spec_file import CheckSpec, Pause
+from discovery.time_units import HOUR_MS, MINUTE_MS
 
-EVERY_MS = 60_000
+EVERY_MS = MINUTE_MS
 EVERY_MIN_MS = 2_000
 TIMEOUT_MS = 10_000
 TIMEOUT_MIN_MS = 100
 PERIOD_MIN_MS = 5_000
-GRACE_MS = 3_600_000
+GRACE_MS = HOUR_MS
 COUNT = 3
 REDIRECTS = 5
 FAILURES = 2

@@ -12,12 +12,12 @@ from datetime import datetime
 from typing import NamedTuple
 
 from agent.spec.time_zones import load_zone
+from discovery.time_units import DAY_MS, MINUTE_MS
 
 logger = logging.getLogger(__name__)
 
 
-MINUTE_MS = 60_000
-DAY_MINUTES = 24 * 60
+DAY_MINUTES = DAY_MS // MINUTE_MS
 CLOCK_CHANGE_MINUTES = 15
 """Zones change their offset only at multiples of this many minutes of Unix time."""
 _TIME = r"\s*((?:[01]?[0-9]|2[0-3]):[0-5][0-9]|24:00)\s*"

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from itertools import pairwise
 from typing import NamedTuple
 
-from agent.spec.alert_rules import printable, with_view
+from agent.spec.alert_rules import excerpt, with_view
 from agent.spec.schedule import has_seconds, times_a_day
 from agent.spec.spec_file import AlertSpec, ChainSpec, CheckSpec, FleetSpec, PatchSpec
 from agent.views.host_terms import comma_warning
@@ -107,7 +107,7 @@ def _lint_condition(when: str) -> Iterator[tuple[str, bool]]:
         if is_bare_word:
             fix = _fix_for_word(term.value.lower(), previous, schema)
             if fix:
-                yield f"`{printable(term.value)}` would be searched for as a word; {fix}", True
+                yield f"`{excerpt(term.value)}` would be searched for as a word; {fix}", True
         else:
             warning = _missing_unit_warning(term, schema)
             if warning:

@@ -21,7 +21,7 @@ import msgspec
 from agent.core.quantities import parse_keep_bytes, parse_keep_ms, parse_size
 from agent.core.settings.option_parsers import host_port
 from agent.process.system.textfiles import parse_toml
-from agent.spec.alert_rules import check_alert, printable
+from agent.spec.alert_rules import check_alert, excerpt
 from agent.spec.builtin_alerts import check_complete
 from agent.spec.selector import read_selector
 from agent.spec.spec_file import (
@@ -141,7 +141,7 @@ def _check_unusable_settings(spec: FleetSpec, text: str) -> None:
     for number, daemon in enumerate(spec.daemon, 1):
         if daemon.cwd is not None and not daemon.cwd.startswith("/"):
             message = (
-                f"daemon {daemon.name}: `cwd`: {printable(daemon.cwd)!r} is relative; use an absolute path"
+                f"daemon {daemon.name}: `cwd`: '{excerpt(daemon.cwd)}' is relative; use an absolute path"
             )
             raise LocalError(with_line(message, text, "daemon", number))
     chain_names = {chain.name for chain in spec.chain}
@@ -183,7 +183,7 @@ def _parse_tables(text: str) -> dict[str, Any]:
                 from agent.spec.key_hints import table_hint  # late: only for errors
 
                 hint = table_hint(name, TABLES, is_table=is_table_list or isinstance(entries, dict))
-                raise LocalError(f"spec: unknown table `{printable(name)}`; {hint}")
+                raise LocalError(f"spec: unknown table `{excerpt(name)}`; {hint}")
             if not is_table_list:
                 raise LocalError(f"{name}: not a list of tables; write [[{name}]] above each one")
         limit = LOWER_ENTRY_LIMITS.get(name, ENTRIES_MAX)
@@ -210,7 +210,7 @@ def _parse_entries(
             name = entry.get("name") if is_named else number
             label = f"{table} number {number}"
             if isinstance(name, str) and name:
-                label = f"{table} {printable(name)}"
+                label = f"{table} {excerpt(name)}"
             if name is None:
                 raise LocalError(f"{label}: no `name`; add one")
             parsed = _convert(entry, struct, label)
@@ -272,7 +272,7 @@ def _check_keys(entry: Mapping[str, Any], struct: type[msgspec.Struct], label: s
             from agent.spec.key_hints import key_hint  # late: only for errors
 
             hint = key_hint(key, struct, prefix, TABLES)
-            raise _InvalidKey(f"{label}: unknown key `{prefix}{printable(key)}`; {hint}", prefix[:-1] or key)
+            raise _InvalidKey(f"{label}: unknown key `{prefix}{excerpt(key)}`; {hint}", prefix[:-1] or key)
 
 
 def _check_daemon(daemon: DaemonSpec) -> DaemonSpec:
@@ -335,12 +335,12 @@ def _check_variables(label: str, daemon: DaemonSpec) -> None:
         for variable in variables:
             if not variable or "=" in variable or "\0" in variable:
                 raise LocalError(
-                    f"{label}: `{key}`: {printable(variable)!r} is not a valid variable name; correct it"
+                    f"{label}: `{key}`: '{excerpt(variable)}' is not a valid variable name; correct it"
                 )
     duplicates = daemon.env.keys() & daemon.secrets.keys()
     if duplicates:
         variable = min(duplicates)
-        raise LocalError(f"{label}: `secrets`: {printable(variable)} is also in `env`; keep one of them")
+        raise LocalError(f"{label}: `secrets`: {excerpt(variable)} is also in `env`; keep one of them")
 
 
 def _check_adopted(label: str, daemon: DaemonSpec) -> DaemonSpec:
@@ -359,7 +359,7 @@ def _check_adopted(label: str, daemon: DaemonSpec) -> DaemonSpec:
     if daemon.unit is not None:
         daemon = msgspec.structs.replace(daemon, unit=_check_unit(label, daemon.unit))
     elif not _CONTAINER.fullmatch(daemon.container or ""):
-        name = printable(daemon.container or "")
+        name = excerpt(daemon.container or "")
         raise LocalError(
             f"{label}: `container`: {name!r} is not a container name; `qd services --all` shows them"
         )
@@ -373,9 +373,9 @@ def _check_unit(label: str, unit: str) -> str:
     if not _UNIT.fullmatch(name) or is_template or _OTHER_UNIT.search(unit):
         advice = "write it as nginx.service, an instance as postgresql@15-main.service"
         if unit.endswith((".timer", ".socket", ".path")):
-            service = f"{printable(unit.rpartition('.')[0])}.service"
+            service = f"{excerpt(unit.rpartition('.')[0])}.service"
             advice = f"name the service that it starts, usually {service}"
-        raise LocalError(f"{label}: `unit`: {printable(unit)!r} is not a systemd service; {advice}")
+        raise LocalError(f"{label}: `unit`: '{excerpt(unit)}' is not a systemd service; {advice}")
     if find_protected_name([name]):
         raise LocalError(
             f"{label}: `unit`: {name} stops the host or opens a shell, so it can't be managed; remove it"
@@ -489,7 +489,7 @@ def _check_signal(label: str, key: str, name: str) -> None:
     advice = f"did you mean {similar}?" if similar else "use a name such as SIGTERM."
     if key != "stop_signal":
         advice += ' A command is a list: ["…"]'
-    raise LocalError(f"{label}: `{key}`: {printable(name)} is not a signal on this host; {advice}")
+    raise LocalError(f"{label}: `{key}`: {excerpt(name)} is not a signal on this host; {advice}")
 
 
 def _check_dependencies(daemons: Iterable[DaemonSpec], text: str) -> None:
@@ -520,7 +520,7 @@ def _validate_key(label: str, key: str, check: Callable[[], Any]) -> Any:
         return check()
     except (ValueError, LocalError) as error:
         raise _InvalidKey(
-            f"{label}: `{key}`: {with_advice(printable(str(error), 320), 'correct it')}", key
+            f"{label}: `{key}`: {with_advice(excerpt(str(error), 320), 'correct it')}", key
         ) from error
 
 

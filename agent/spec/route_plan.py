@@ -14,10 +14,11 @@ from typing import NamedTuple
 
 from agent.spec.alert_rules import AlertRule
 from agent.spec.builtin_alerts import routed_rules
-from agent.spec.daily_hours import DAY_MINUTES, MINUTE_MS, DailyHours, local_minute
+from agent.spec.daily_hours import DAY_MINUTES, DailyHours, local_minute
 from agent.spec.routing import Timing, timings_by_contact
 from agent.spec.selector import SelectableNode, read_selector
 from agent.spec.spec_file import FleetSpec, RouteSpec
+from discovery.time_units import MINUTE_MS
 from discovery.wording import some_names, span_text
 
 SAMPLED_DAYS = (0, 91, 182, 273)

@@ -6,7 +6,7 @@ from collections.abc import Callable, Container, Iterator, Sequence
 from functools import partial
 
 from agent.core.quantities import duration_ms
-from agent.spec.alert_rules import MAX_FOR_MS, check_receiver, is_url, printable
+from agent.spec.alert_rules import MAX_FOR_MS, check_receiver, excerpt, is_url
 from agent.spec.builtin_alerts import BUILTIN, JOB_ALERT
 from agent.spec.daily_hours import read_hours
 from agent.spec.schedule import check_timezone
@@ -74,7 +74,7 @@ def _check_alert_name(name: str, alerts: Sequence[AlertSpec]) -> None:
 
     similar = get_close_matches(name, known, n=1)
     fix = f"did you mean {similar[0]!r}?" if similar else "use one from `qd alerts --rules`"
-    raise ValueError(f"no alert {printable(name)!r}; {fix}")
+    raise ValueError(f"no alert '{excerpt(name)}'; {fix}")
 
 
 def _check_hours(hours: str, timezone: str | None) -> None:

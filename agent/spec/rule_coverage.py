@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING
 
-from agent.spec.alert_rules import printable, with_view
+from agent.spec.alert_rules import excerpt, with_view
 from agent.spec.spec_file import AlertSpec
 from agent.views.host_terms import NODE_VIEWS, host_filter
 from agent.views.locator import Locator, LocatorError
@@ -37,7 +37,7 @@ def coverage_lines(alerts: Iterable[AlertSpec], nodes: Sequence[Row]) -> Iterato
         if names:
             yield f"alert {name} covers {rows_of}{counted(len(names), 'host')}: {some_names(names)}"
         else:
-            yield f"! alert {name}: no host matches `{printable(hosts.filter_text())}`; `qd nodes` lists them"
+            yield f"! alert {name}: no host matches `{excerpt(hosts.filter_text())}`; `qd nodes` lists them"
 
 
 def _conditions(alerts: Iterable[AlertSpec]) -> Iterator[tuple[str, Locator]]:

@@ -12,6 +12,7 @@ from datetime import datetime
 from typing import TYPE_CHECKING
 
 from agent.spec.time_zones import load_zone
+from discovery.time_units import HOUR_MS
 
 if TYPE_CHECKING:
     from cronsim import CronSim
@@ -32,7 +33,7 @@ MONTHS = (
     *("july", "august", "september", "october", "november", "december"),
 )
 _DAY_NUMBERS = {name: at for at, day in enumerate(WEEKDAYS) for name in (day[:3], str(at))}
-CLOCK_CHANGE_MS = 2 * 3_600_000
+CLOCK_CHANGE_MS = 2 * HOUR_MS
 """The largest daylight saving shift of any time zone."""
 
 

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator
 
-from agent.core.quantities import UNIT_MS, duration_ms
-from agent.spec.alert_rules import printable
+from agent.core.quantities import duration_ms
+from agent.spec.alert_rules import excerpt
 from agent.spec.schedule import check_schedule, check_timezone, local_text, next_time
 from agent.spec.selector import SelectableNode, read_selector
 from agent.spec.spec_file import SilenceSpec
+from discovery.time_units import WEEK_MS
 from discovery.wording import some_names
 
-WINDOW_MAX_MS = 7 * UNIT_MS["d"]
+WINDOW_MAX_MS = WEEK_MS
 WINDOWS_EXAMINED = 2000
 """Number of consecutive windows among which a gap is searched."""
 
@@ -37,7 +38,7 @@ def plan_line(entry: SilenceSpec, nodes: Collection[SelectableNode], now_ms: int
 
     Returns a warning that begins with `!` instead if no host matches, or the silence never starts or never ends.
     """
-    label = f"silence {printable(entry.on)}"
+    label = f"silence {excerpt(entry.on)}"
     names = some_names(sorted(node.name for node in filter(read_selector(entry.on).matches, nodes)))
     length_ms = window_ms(entry)
     start_ms = next_time(entry.schedule, entry.timezone, now_ms - length_ms)

@@ -13,8 +13,9 @@ from msgspec import Meta
 from agent.core.ops.probe_result import REDIRECTS_MAX
 from agent.core.ops.secret_args import SecretName
 from agent.core.quantities import parse_keep_bytes, parse_keep_ms
+from discovery.time_units import DAY_S, HOUR_S
 
-Seconds = Annotated[float, Meta(ge=0, le=7 * 24 * 3600)]
+Seconds = Annotated[float, Meta(ge=0, le=7 * DAY_S)]
 Name = Annotated[str, Meta(pattern=r"^[a-z0-9][a-z0-9._-]{0,63}\Z")]
 Argument = Annotated[str, Meta(max_length=4096, pattern=r"^[^\x00]*\Z")]
 Text = Annotated[str, Meta(max_length=32_768, pattern=r"^[^\x00]*\Z")]
@@ -34,7 +35,7 @@ class HealthCheck(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     """`HOST:PORT` that accepts a connection. HOST defaults to the node itself."""
     http: str | None = None
     """An HTTP or HTTPS URL without credentials. It must respond with 2xx or 3xx."""
-    interval_s: Annotated[float, Meta(ge=0.1, le=3600)] = 10.0
+    interval_s: Annotated[float, Meta(ge=0.1, le=HOUR_S)] = 10.0
     """Time between checks."""
     timeout_s: Annotated[float, Meta(ge=0.1, le=300)] = 5.0
     """Timeout for a check."""
@@ -107,7 +108,7 @@ class DaemonSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     """Time from the stop signal to SIGKILL. A drain's deadline can shorten this time."""
     start_timeout_s: Seconds = 90.0
     """How long an `sd_notify` daemon may take to report READY=1. A late daemon is killed and treated as crashed."""
-    watchdog_s: Annotated[float, Meta(ge=0.1, le=3600)] | None = None
+    watchdog_s: Annotated[float, Meta(ge=0.1, le=HOUR_S)] | None = None
     """Maximum time between the daemon's WATCHDOG=1 messages after startup. A late daemon is killed and treated as
     crashed."""
     after: list[Name] = []

@@ -7,12 +7,13 @@ from collections.abc import Mapping
 from agent.core import formatting
 from agent.core.lists.alerts import ALERTS, ListedAlert
 from agent.core.lists.typed_row import typed_row
-from agent.core.safe_text import clean, elide, shorten, shorten_reason, width
+from agent.core.safe_text import elide, shorten, shorten_reason, width
 from agent.views.list_view import Fields, States, list_view
 from agent.views.polled_rows import PolledRows, ReportedRow
 from agent.views.spans import Line
 from agent.views.table import CellContext, text_column
 from agent.views.view_spec import PolledView
+from discovery.text import clean
 
 STATES = States(
     {"firing": "dead", "acked": "degraded", "silenced": "leaving", "pending": "joining", "over": "alive"},

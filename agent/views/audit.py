@@ -10,12 +10,13 @@ from agent.core import formatting
 from agent.core.api.audit import AuditRecord
 from agent.core.formatting import finite_number, list_of
 from agent.core.lists.listing import Listing
-from agent.core.safe_text import clean, elide, shorten_reason, width
+from agent.core.safe_text import elide, shorten_reason, width
 from agent.views.command_outcome import exit_status, failure_text
 from agent.views.polled_rows import ROWS_MAX, STALE_S, PolledRows, PollResponse
 from agent.views.spans import Line
 from agent.views.table import CellContext, Column, hidden_column, text_column
 from agent.views.view_spec import PolledView
+from discovery.text import clean
 
 logger = logging.getLogger(__name__)
 

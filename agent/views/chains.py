@@ -8,7 +8,7 @@ from agent.core import formatting
 from agent.core.formatting import finite_number
 from agent.core.lists.chains import ADMIN_CHAIN, CHAINS, ChainPull, ListedChain, is_system_chain
 from agent.core.lists.typed_row import typed_row
-from agent.core.safe_text import clean, shorten, width
+from agent.core.safe_text import shorten, width
 from agent.core.unanswered import mesh_source
 from agent.views.list_view import Fields, list_view
 from agent.views.locator import Locator, Term
@@ -16,6 +16,7 @@ from agent.views.polled_rows import PolledRows, ReportedRow
 from agent.views.spans import Line
 from agent.views.table import CellContext, hidden_column, text_cell, text_column
 from agent.views.view_spec import PolledView
+from discovery.text import clean
 
 FORECAST_FRESH_S = 15.0
 """Maximum age of a poll that may be used to predict an operation's effects."""

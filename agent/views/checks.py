@@ -22,13 +22,14 @@ from agent.core.lists.checks import (
 )
 from agent.core.lists.checks import STATES as STATE_WORDS
 from agent.core.lists.typed_row import typed_row
-from agent.core.safe_text import clean, shorten
+from agent.core.safe_text import shorten
 from agent.views.glyphs import Glyphs
 from agent.views.list_view import Fields, States, list_view
 from agent.views.polled_rows import PolledRows, ReportedRow
 from agent.views.spans import Line
 from agent.views.table import CellContext, hidden_column
 from agent.views.view_spec import PolledView
+from discovery.text import clean
 
 STATES = States(
     {

@@ -9,6 +9,7 @@ from agent.views.locator import Locator, Term
 from agent.views.polled_rows import PolledRows
 from agent.views.table import Column, text_column
 from agent.views.view_spec import PolledView
+from discovery.time_units import HOUR_S
 
 
 def folder_locator(node: str, folder: str) -> Locator:
@@ -73,7 +74,7 @@ VIEW: PolledView[EntryRow] = list_view(
     model=lambda: PolledRows(lambda data, now: EntryRow(DU, data, now)),
     order=lambda row: (-(row.fields.size_bytes or 0), row.id),
     noun=("entry", "entries"),
-    every_s=3600,
+    every_s=HOUR_S,
     none="the folder is empty; file systems mounted below it don't count",
     empty=("nothing to show", "Enter on a file system of `:disks` shows what fills it"),
 )

@@ -9,8 +9,8 @@ from collections.abc import Callable
 from typing import Literal, Protocol
 
 from agent.core.ops.message import VERBS
-from agent.core.safe_text import clean
 from discovery.lifecycle import THERE_BEFORE
+from discovery.text import clean
 
 EventKey = Literal[
     "addr", "by", "count", "daemon", "from", "id", "key", "op", "op_id", "ours", "reason", "result", "source", "subject",

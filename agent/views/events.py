@@ -8,13 +8,13 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from agent.core.formatting import finite_number
-from agent.core.safe_text import clean
 from agent.views.command_outcome import failure_text
 from agent.views.event_dedup import SeenEvents
 from agent.views.event_text import EventKey, event_sentence, remaining_problem
 from agent.views.glyphs import RANK
 from agent.views.node_causes import causes_in_reason, only_busy, plain_reason
 from discovery.lifecycle import THERE_BEFORE
+from discovery.text import clean
 
 if TYPE_CHECKING:
     from agent.core.api.events import Event

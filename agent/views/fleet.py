@@ -10,10 +10,10 @@ import msgspec
 
 from agent.core.formatting import finite_number, list_of, mappings, minute
 from agent.core.lists.contacts import GAP, GAPS, AlertGap
-from agent.core.safe_text import clean
 from agent.views.events import EventRow, RecentEvents
 from agent.views.meshes import Meshes, MeshRow
 from agent.views.node_row import NodeRow
+from discovery.text import clean
 
 if TYPE_CHECKING:
     from agent.core.api.lists import Row

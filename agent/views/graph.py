@@ -38,10 +38,9 @@ _AXES: dict[Style, tuple[str, str, str, str]] = {
     "blocks": ("│", "╰", "─", "┬"),
     "ascii": ("|", "+", "-", "+"),
 }
-_MINUTE = timedelta(minutes=1)
-_STEPS = tuple(_MINUTE * minutes for minutes in (1, 2, 5, 10, 15, 30, 60, 120, 180, 360, 720)) + tuple(
-    timedelta(days=days) for days in (1, 2, 7, 14, 28, 91)
-)
+_STEPS = tuple(
+    timedelta(minutes=minutes) for minutes in (1, 2, 5, 10, 15, 30, 60, 120, 180, 360, 720)
+) + tuple(timedelta(days=days) for days in (1, 2, 7, 14, 28, 91))
 _NO_DATE_MS = 32_503_680_000_000
 """The year 3000. Later times from other nodes are invalid."""
 _MONTHS = ("Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec")

@@ -16,13 +16,14 @@ from agent.core.lists.jobs import (
     output_lines,
     stage_text,
 )
-from agent.core.safe_text import clean, shorten, width
+from agent.core.safe_text import shorten, width
 from agent.views.list_view import Fields, States, is_failing, list_view, or_blank
 from agent.views.locator import Locator, Term
 from agent.views.polled_rows import PolledRows, ReportedRow
 from agent.views.spans import Line
 from agent.views.table import CellContext, hidden_column, text_cell, text_column
 from agent.views.view_spec import PolledView
+from discovery.text import clean
 
 STATES = States(
     {"running": "updating", "paused": "degraded", "failed": "dead", "done": "alive", "cancelled": "leaving"},

@@ -12,12 +12,13 @@ from agent.core import formatting
 from agent.core.lists.list_spec import NAME_FIELDS, FieldKind, Listed, ListField, ListSpec
 from agent.core.lists.problem import Rank
 from agent.core.lists.typed_row import typed_row
-from agent.core.safe_text import clean, elide
+from agent.core.safe_text import elide
 from agent.views.locator import Kind, Value
 from agent.views.polled_rows import PolledRows, ReportedRow
 from agent.views.spans import Line
 from agent.views.table import CellContext, Column, ColumnOptions, hidden_column, text_column
 from agent.views.view_spec import PolledView
+from discovery.text import clean
 
 NUMBER_FORMATS: dict[FieldKind, tuple[Kind, int, Callable[[float | None], str]]] = {
     "number": ("number", 7, lambda value: formatting.UNKNOWN if value is None else f"{value:.15g}"),

@@ -14,7 +14,7 @@ import msgspec
 
 from agent.core.api.logs import SentLine
 from agent.core.formatting import finite_number
-from agent.core.safe_text import clean, elide, fold, shorten, width
+from agent.core.safe_text import elide, fold, shorten, width
 from agent.process.system.log_levels import LEVELS, level_of
 from agent.process.system.textfiles import strip_colours
 from agent.views.events import EventRow
@@ -22,6 +22,7 @@ from agent.views.locator import Locator, Term, split_values
 from agent.views.spans import Line
 from agent.views.table import CellContext, Column, hidden_column, time_column
 from agent.views.view_spec import ViewSpec
+from discovery.text import clean
 
 if TYPE_CHECKING:
     from agent.core.api.events import Event

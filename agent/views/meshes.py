@@ -15,8 +15,8 @@ import msgspec
 
 from agent.core import formatting
 from agent.core.formatting import finite_number
-from agent.core.safe_text import clean
 from agent.views.glyphs import STATES, UNSEEN
+from discovery.text import clean
 
 if TYPE_CHECKING:
     from agent.core.api.meshes import ImpostorInfo, MeshInfo

@@ -6,8 +6,8 @@ import re
 from collections.abc import Collection, Mapping
 from typing import TYPE_CHECKING
 
-from agent.core.safe_text import clean
 from discovery.lifecycle import BUSY_CODES, Cause, CauseCode
+from discovery.text import clean
 
 if TYPE_CHECKING:
     from agent.core.api.lists import Row

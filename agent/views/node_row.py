@@ -11,10 +11,11 @@ from typing import TYPE_CHECKING, Literal
 
 from agent.core.formatting import age, countdown, finite_number, minute
 from agent.core.lists.nodes import DeathEvidence, ListedNode, decode_node, is_host_row
-from agent.core.safe_text import clean
 from agent.views.glyphs import PROBLEM, RANK, UNICODE, UNSEEN
 from agent.views.node_causes import causes_of, degrading_causes, only_busy
 from discovery.lifecycle import CauseCode
+from discovery.text import clean
+from discovery.time_units import HOUR_MS
 
 if TYPE_CHECKING:
     from agent.core.api.lists import Row
@@ -34,7 +35,7 @@ FlagKey = Literal["suspect", "cordoned", "overdue", "workstation", "behind_nat",
 HISTORY_SAMPLES = 60
 STALE_PERIODS = 3
 DEFAULT_PERIOD_MS = 5_000.0
-COUNTDOWN_MAX_MS = 10 * 3_600_000
+COUNTDOWN_MAX_MS = 10 * HOUR_MS
 """A remaining time below this limit is shown as a countdown with seconds."""
 PRESENT_STATES = frozenset({"joining", "alive", "degraded", "updating", "draining"})
 _STABLE_KEYS = (

@@ -13,7 +13,7 @@ from agent.core.lists.alerts import FLAPPING_REASON
 from agent.core.lists.daemons import is_healthy_service
 from agent.core.lists.problem import DAEMON, Problem, Rank, subject_on_node, worst
 from agent.core.lists.unwatched import UNWATCHED, is_lasting_gap_shown
-from agent.core.safe_text import clean, width
+from agent.core.safe_text import width
 from agent.views.alerts import AlertRow
 from agent.views.daemons import DaemonRow
 from agent.views.events import EventRow
@@ -23,6 +23,8 @@ from agent.views.node_causes import DAEMON_CODES, degrading_causes, only_busy
 from agent.views.node_detail import detail_for_scripts, node_detail
 from agent.views.node_row import NodeRow
 from agent.views.polled_rows import ReportedRow
+from discovery.text import clean
+from discovery.time_units import DAY_MS
 
 NAMES_MAX = 8
 """Maximum number of names listed in one line. The rest are shown as `+3 more`."""
@@ -34,7 +36,7 @@ SAMPLED_NODES = 200
 """Number of nodes sampled to estimate how long the queried agent has been in the mesh."""
 SETTLING_MS = 5_000
 """Time that a newly joined agent needs to receive the existing states of the other nodes."""
-LONG_AWAY_MS = 24 * 3_600_000
+LONG_AWAY_MS = DAY_MS
 """Time after which a dead, absent host moves down the list of problems."""
 IMPOSTOR, DEAD, EXPIRED, DOWN, FIRING, DEGRADED, WAITING, AWAY, BUSY, NOTED, RECOVERED = range(11)
 """Ranks of lines, the worst first."""

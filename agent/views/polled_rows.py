@@ -13,10 +13,11 @@ from agent.core import formatting
 from agent.core.lists.list_spec import ListSpec
 from agent.core.lists.listing import PENDING, Listing
 from agent.core.lists.problem import Problem
-from agent.core.safe_text import clean, elide
+from agent.core.safe_text import elide
 from agent.core.unanswered import mesh_source
 from agent.views.locator import Locator
 from agent.views.spans import Line, line_width
+from discovery.text import clean
 
 logger = logging.getLogger(__name__)
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 from itertools import takewhile
 
 from agent.core import formatting
-from agent.core.safe_text import clean, elide, width
+from agent.core.safe_text import elide, width
 from agent.core.unanswered import mesh_source
 from agent.views.events import EventRow
 from agent.views.fleet import Fleet, PendingRollback
@@ -27,6 +27,7 @@ from agent.views.overview import (
 )
 from agent.views.problem_text import problem_summary
 from agent.views.table import Table
+from discovery.text import clean
 from discovery.wording import counted, some_names
 
 NOTICE_MS = 600_000

@@ -44,6 +44,7 @@ from agent.core.ops.order_args import OrderArgs, OrderRef
 from agent.core.ops.secret_args import AddContact, SecretRef, SetSecret
 from discovery.errors import LocalError, Refused
 from discovery.identity import id_text
+from discovery.time_units import DAY_MS
 
 S = TypeVar("S", bound=Secret)
 
@@ -56,7 +57,7 @@ SILENCES_MAX = 256
 FORGOTTEN_MESHES_MAX = 2_000
 SPECS_MIN = 50
 """Minimum number of recent specs in the history, regardless of their age."""
-SPEC_RETENTION_MS = 90 * 24 * 3_600_000
+SPEC_RETENTION_MS = 90 * DAY_MS
 """Retention time of the spec history."""
 SPECS_MAX = 1_000
 JOBS_MAX = 50

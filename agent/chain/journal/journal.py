@@ -24,10 +24,11 @@ from agent.process.system.disk_reserve import DiskReserve
 from agent.process.system.disk_threads import refuse_if_stalled, write_in_order
 from discovery.error_log import log_and_ignore
 from discovery.errors import Refused
+from discovery.time_units import DAY_MS
 
 logger = logging.getLogger(__name__)
 
-OP_RETENTION_MS = 24 * 3600 * 1000
+OP_RETENTION_MS = DAY_MS
 OPS_MAX = 20_000
 OP_CLEANUP_EVERY_RECORDS = 128
 OP_MIN_RETENTION_MS = 600_000

@@ -25,11 +25,10 @@ from agent.chain.journal.load_records import (
 from agent.chain.journal.postmortem import STATE_CHANGED_KIND, VITALS_KIND
 from agent.chain.verify import RecordRef
 from agent.core.host_metrics import HOST_METRICS, UNKNOWN_BYTE
+from discovery.time_units import DAY_MS, HOUR_MS
 
 ROLLUP_KIND = "node.loads"
 """Kind of the record with a `Rollup` as its body."""
-HOUR_MS = 3_600_000
-DAY_MS = 24 * 3_600_000
 HOURS_KEPT = 8 * 24
 DAYS_KEPT = 366
 MINUTES_SPAN_MS = 26 * HOUR_MS

@@ -13,7 +13,7 @@ from typing import Annotated, NamedTuple
 
 import msgspec
 
-from agent.chain.journal.load_rollup import HOUR_MS
+from discovery.time_units import HOUR_MS
 
 SERVICES_KIND = "node.services"
 """Kind of the record with a `PackedPeriod` as its body."""

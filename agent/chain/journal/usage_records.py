@@ -13,11 +13,11 @@ import msgspec
 
 from agent.chain.journal.postmortem import VITALS_KIND
 from agent.chain.record import Record
+from discovery.time_units import MINUTE_MS
 
 KEY = "top"
 """Body key of a load record that holds the busiest services."""
-NAMES_MS = 15 * 60_000
-MINUTE_MS = 60_000
+NAMES_MS = 15 * MINUTE_MS
 NEAR_MS = 75_000
 """Maximum distance between a requested time and the recorded minute that is returned for it, such as a dead host's
 last minute.

@@ -9,12 +9,13 @@ from collections.abc import Callable, Container
 from agent.chain.replication.feed_server import ALERTS, JOBS
 from agent.chain.replication.feed_store import FeedStore
 from agent.chain.verify import NODE_CHAIN
+from discovery.time_units import DAY_MS, DAY_S, HOUR_S
 
 logger = logging.getLogger(__name__)
 
 SCRUB_RECORDS = 20
 SCRUB_EVERY_S = 300.0
-SCRUB_SHARE = SCRUB_EVERY_S / 86_400
+SCRUB_SHARE = SCRUB_EVERY_S / DAY_S
 """Fraction of all records that one scrub verifies, so that a full pass takes at most a day.
 
 Scrubbing is slow on purpose: signature checks are an idle node's most expensive work, and every read verifies the
@@ -22,9 +23,8 @@ row's checksum anyway.
 """
 FIRST_RETAIN_S = 10.0
 """Delay before retention is first applied. It is short, because a console seldom runs for an hour."""
-RETAIN_EVERY_S = 3600.0
+RETAIN_EVERY_S = HOUR_S
 MIB = 1024 * 1024
-DAY_MS = 24 * 3600 * 1000
 RETENTION = {NODE_CHAIN: (16 * MIB, 90 * DAY_MS), ALERTS: (4 * MIB, 7 * DAY_MS), JOBS: (4 * MIB, 90 * DAY_MS)}
 """The (size, age) limits for journal replicas, alerts and jobs.
 

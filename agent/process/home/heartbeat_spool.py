@@ -19,7 +19,6 @@ from msgspec import Meta
 
 from agent.process.home.home import Home
 from agent.process.home.host_home import has_shared_folder
-from agent.process.host_text import host_text
 from agent.process.host_time import LATEST_MS
 from agent.process.systemd_unit import HOME
 
@@ -80,7 +79,7 @@ def last_lines(output: bytes) -> tuple[str, ...]:
     stripped = (line.rstrip() for line in reversed(output.split(b"\n")))
     newest_first = islice(filter(None, stripped), LINES_MAX)
     lines = [line.rpartition(b"\r")[2] for line in newest_first]
-    return tuple(host_text(line) for line in reversed(lines))
+    return tuple(line.decode(errors="backslashreplace") for line in reversed(lines))
 
 
 def heartbeat_folder(home: Home, node_folder: Path) -> Path:

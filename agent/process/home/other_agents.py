@@ -20,8 +20,8 @@ import msgspec
 import psutil
 
 from agent.process.home import Home
-from agent.process.host_text import host_text
 from discovery.member import addr_text
+from discovery.text import os_text
 
 DEFAULT_PORT = 7420
 PROGRAMS = frozenset({"qd", "quarterdeck"})
@@ -144,7 +144,7 @@ def option_value(argv: Sequence[str], name: str) -> str | None:
 def _describe(process: psutil.Process, argv: Sequence[str]) -> OtherAgent:
     uid = process.uids().real
     try:
-        user = host_text(pwd.getpwuid(uid).pw_name)
+        user = os_text(pwd.getpwuid(uid).pw_name)
     except KeyError:
         user = f"user {uid}"
     try:

@@ -452,8 +452,8 @@ def test_qd_operators_lists_grants_and_revokes(qd: Any, tmp_path: Path) -> None:
     home = ("--home", str(tmp_path))
     status, text, _ = qd("operators", *home)
     assert status == 0 and "ops1" in text and "qd init" in text
-    # As PowerShell's `>` saves it.
-    (tmp_path / "ops3.pub").write_bytes((STRANGER.pub_openssh("ops3") + "\r\n").encode("utf-16"))
+    # As Notepad saves it.
+    (tmp_path / "ops3.pub").write_bytes((STRANGER.pub_openssh("ops3") + "\r\n").encode("utf-8-sig"))
     status, text, _ = qd(
         "operators", "grant", str(tmp_path / "ops3.pub"), "--role", "operate", "--yes", *home
     )

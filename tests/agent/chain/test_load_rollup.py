@@ -9,9 +9,7 @@ import pytest
 
 from agent.chain.journal.load_records import Sample
 from agent.chain.journal.load_rollup import (
-    DAY_MS,
     DAYS_KEPT,
-    HOUR_MS,
     HOURS_KEPT,
     ROLLUP_KIND,
     LoadCurve,
@@ -25,6 +23,7 @@ from agent.chain.journal.load_rollup import (
 from agent.chain.journal.postmortem import STATE_CHANGED_KIND, VITALS_KIND
 from agent.chain.record import DISPATCHED, Record
 from agent.core.host_metrics import HOST_METRICS
+from discovery.time_units import DAY_MS, HOUR_MS
 from tests.agent.chain.test_load_records import NONE, Chain, record
 
 MINUTE_MS = 60_000

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from agent.chain.replication import store_upkeep
-from agent.chain.replication.store_upkeep import DAY_MS
+from discovery.time_units import DAY_MS
 from tests.agent.chain.chain_nodes import Net, Node, mesh
 from tests.waiting import async_wait_until
 

@@ -10,7 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from agent.chain.journal.postmortem import VITALS_KIND
-from agent.chain.journal.usage_records import KEY, MINUTE_MS, Usage, UsageReader, UsageWriter
+from agent.chain.journal.usage_records import KEY, Usage, UsageReader, UsageWriter
+from discovery.time_units import MINUTE_MS
 
 BEGIN_MS, MIB = 1_700_000_000_000, 1 << 20
 

@@ -8,11 +8,12 @@ import pytest
 from agent.chain.admin.admin_fold import AdminFold
 from agent.chain.admin.admin_record import OP, read_event
 from agent.chain.admin.admin_state import AdminState
-from agent.chain.journal.load_rollup import HOUR_MS, ROLLUP_KIND, parse_rollup, rollup_intervals
+from agent.chain.journal.load_rollup import ROLLUP_KIND, parse_rollup, rollup_intervals
 from agent.chain.record import DISPATCHED, Record, decode, encode, record_hash, sign, verify_record
 from agent.spec.builtin_alerts import active_rules, without_inheritance
 from agent.spec.parser import read_spec
 from discovery.identity import verify
+from discovery.time_units import HOUR_MS
 from tests.agent.chain.chain_records import GENESIS, MESH, NODES, NOW_MS, OPS1, body_of, mesh_op
 
 NODE = NODES[0]

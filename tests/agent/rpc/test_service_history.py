@@ -11,13 +11,13 @@ from pathlib import Path
 import pytest
 
 from agent.chain import Journal
-from agent.chain.journal.load_rollup import HOUR_MS
 from agent.chain.journal.service_recorder import ServiceRecorder, own_periods
 from agent.chain.journal.service_rollup import SERVICES_KIND, SERVICES_MAX, Period, ServiceUsage, unpack
 from agent.core.api.history import ServiceHistory, ServiceHistoryQuery
 from agent.host.services.service import FoundService
 from agent.rpc.service_history import read_history
 from discovery.errors import Refused
+from discovery.time_units import HOUR_MS
 from tests.agent.chain.journals import ME, Failing
 
 START_MS = 500_000 * HOUR_MS

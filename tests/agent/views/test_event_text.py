@@ -10,9 +10,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import agent
-from agent.core.safe_text import clean
 from agent.views.event_text import _FORMATTERS, KIND_TEXTS
 from agent.views.events import EventRow
+from discovery.text import clean
 
 NODE = "alpha.broker.1"
 

@@ -23,6 +23,7 @@ from agent.views.registry import VIEWS
 from agent.views.spans import fit, fit_pieces, justify, line_text, line_width
 from agent.views.status_lines import notices
 from agent.views.table import CellContext
+from discovery.text import clean
 from tests.tui.console.fake_nodes import delta, event, events, first_frame, fleet, row
 from tests.tui.model.map_text import map_text
 from tui.cli.text_table import nodes_table
@@ -171,14 +172,14 @@ def test_countdown(ms: float, shown: str) -> None:
 
 @given(st.text(), st.integers(1, 40))
 def test_clean_text_fits_and_has_no_control_characters(raw: str, cells: int) -> None:
-    clean = safe_text.clean(raw)
-    assert safe_text.clean(clean) == clean
-    assert not any(ord(c) < 32 or 0x7F <= ord(c) < 0xA0 or c in "\u202e\u2066\u200f\ufeff" for c in clean)
-    assert safe_text.width(safe_text.elide(clean, cells)) <= cells
-    assert safe_text.width(safe_text.shorten(clean, cells)) <= cells
-    assert safe_text.width(safe_text.pad(clean, cells)) <= cells
+    text = clean(raw)
+    assert clean(text) == text
+    assert not any(ord(c) < 32 or 0x7F <= ord(c) < 0xA0 or c in "\u202e\u2066\u200f\ufeff" for c in text)
+    assert safe_text.width(safe_text.elide(text, cells)) <= cells
+    assert safe_text.width(safe_text.shorten(text, cells)) <= cells
+    assert safe_text.width(safe_text.pad(text, cells)) <= cells
     if cells > 1:
-        assert all(safe_text.width(line) <= cells for line in safe_text.wrap(clean, cells))
+        assert all(safe_text.width(line) <= cells for line in safe_text.wrap(text, cells))
 
 
 def test_names_are_elided_in_the_middle_only_when_too_long() -> None:
