@@ -82,7 +82,7 @@ class CopiedLineCleanup:
             return
         own_key = self._own_key()
         try:
-            disabled, backup = await run_on_disk(_rewrite, self._home, own_key, self._known_copies())
+            disabled, backup = await run_on_disk(disable_in_file, self._home, own_key, self._known_copies())
         except (OSError, LocalError) as error:
             logger.debug("copied lines stay in effect: %s", error)
             self.obstacle = f"the file can't be changed: {error}"
@@ -97,7 +97,9 @@ class CopiedLineCleanup:
             self._emit("operators.disabled", reason=reason, keys=keys)
 
 
-def _rewrite(home: Home, own_key: str | None, known_copies: KnownCopies) -> tuple[list[Line], Path | None]:
+def disable_in_file(
+    home: Home, own_key: str | None, known_copies: KnownCopies
+) -> tuple[list[Line], Path | None]:
     """Comments out the keys that an older version copied into `authorized_operators` from another machine.
 
     Returns (disabled lines, path of the file's backup), or ([], None) if the file needed no change.

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from agent.core.host_metrics import HostMetric
 
 NumberKey = Literal[
-    "cpu", "mem", "disk", "patches", "security_patches", "failures", "wire", "incarnation", "level",
+    "cpu", "mem", "disk", "patches", "security_patches", "failures", "wire", "incarnation",
     "net_in_bytes_s", "net_out_bytes_s",
 ]  # fmt: skip
 """Keys of a node's row that `NodeRow.number` accepts."""
@@ -286,8 +286,6 @@ class NodeRow:
     @property
     def host(self) -> str:
         """The machine's hostname. Empty if it is unknown."""
-        if "away" not in self.data:
-            return ""
         return self.fields.host or ""
 
     def planned_text(self, now: float) -> str:

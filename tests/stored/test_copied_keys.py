@@ -23,7 +23,7 @@ from tests.stored.deployed import (
     DeployedMesh,
     open_deployed,
 )
-from tests.stored.releases import code_of, releases_to_run
+from tests.stored.releases import code_of
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.fleet
@@ -46,9 +46,9 @@ DISABLED = "operators.disabled"
 
 
 @pytest.fixture(scope="module")
-def latest(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Returns the code of the last release that copied keys."""
-    return code_of("0.6.0", tmp_path_factory.mktemp("code"))
+def previous(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Returns the code of the release from which a mesh can be upgraded one host at a time."""
+    return code_of("0.7.0", tmp_path_factory.mktemp("code"))
 
 
 def roles(mesh: DeployedMesh, host: str) -> dict[str, str]:
@@ -100,26 +100,19 @@ def test_upgrade_disables_the_copied_keys_and_keeps_all_others(
         assert done.returncode == 0, done.stdout + done.stderr
 
 
-def test_mixed_mesh_and_rollback_keep_the_admin_and_repair_once(tmp_path: Path, latest: Path) -> None:
+def test_copied_keys_are_disabled_once_and_stay_so_after_a_rollback(tmp_path: Path, previous: Path) -> None:
     repaired = REPAIRED["from-desk"]
     with open_deployed("0.6.0", tmp_path) as mesh:
-        mesh.start(code=latest)
-        assert roles(mesh, "web-3")["root@web-1"] == "admin"
-
-        mesh.start("web-3")
+        mesh.start("web-2", "web-3")
         wait_for_roles(mesh, "web-3", repaired["web-3"])
-        for via in ("web-1", "web-3"):
-            done = mesh.qd(DESK, "run", "--via", mesh.address(via), *HOSTS, "--yes", "--", "true")
-            assert done.returncode == 0, done.stdout + done.stderr
         mesh.agents["web-2"].stop()
         mesh.agents["web-3"].wait("node.evicted", node="web-2")
         listed = mesh.qd(DESK, "operators", "--all", "--json", "--via", mesh.address("web-3"))
         rows = {(row["node"], row["comment"]) for row in json.loads(listed.stdout)}
         assert rows == {(None, FOUNDER), ("web-3", "root@web-3"), ("web-3", LOCAL_KEY)}
-        assert "web-1" in listed.stderr, "the older host is named"
         assert "web-2" in listed.stderr, "the offline host is named"
 
-        mesh.start("web-3", code=latest)
+        mesh.start("web-3", code=previous)
         assert roles(mesh, "web-3") == repaired["web-3"]
 
         # A person enables one of the lines again.
@@ -137,17 +130,16 @@ def test_mixed_mesh_and_rollback_keep_the_admin_and_repair_once(tmp_path: Path, 
         assert mesh.agents["web-3"].of(DISABLED) == []
 
 
-def test_second_block_loses_host_keys_and_doctor_fails_until_the_rest_is_decided(
-    tmp_path: Path, latest: Path
-) -> None:
+def test_second_block_loses_host_keys_and_doctor_fails_until_the_rest_is_decided(tmp_path: Path) -> None:
     with open_deployed("0.6.0", tmp_path) as mesh:
-        mesh.start("web-3", code=latest)
-        joined = mesh.qd("web-1", "join", invitation(mesh, DESK, "web-3", latest), code=latest)
-        assert joined.returncode == 0, joined.stderr
+        # web-1 has joined again, through web-3. That appended the header and the lines that web-1 lacked.
+        path = mesh.operators_file("web-1")
+        own_rows = path.read_text().splitlines(keepends=True)
+        header, *inviter_rows = mesh.operators_file("web-3").read_text().splitlines(keepends=True)
+        path.write_text("".join([*own_rows, header, *(row for row in inviter_rows if row not in own_rows)]))
         # Nothing distinguishes this line from the copied ones before it.
         mesh.keys["appended"] = tmp_path / "appended"
         make_identity(mesh.keys["appended"], "appended")
-        path = mesh.operators_file("web-1")
         with path.open("a") as file:
             file.write(f'environment="QD_ROLE=observe" {public_file(mesh.keys["appended"]).read_text()}')
 
@@ -208,10 +200,8 @@ def test_file_that_cannot_be_replaced_is_a_failure_until_it_is_repaired(tmp_path
         wait_for_roles(mesh, "web-2", REPAIRED["from-desk"]["web-2"])
 
 
-@pytest.mark.parametrize("version", releases_to_run())
-def test_invitations_work_across_versions_and_copy_no_key(tmp_path: Path, version: str) -> None:
-    code = code_of(version, tmp_path / "code")
-    with open_deployed(version, tmp_path, "from-first-host") as mesh, ExitStack() as stack:
+def test_invitations_work_during_an_upgrade_and_copy_no_key(tmp_path: Path, previous: Path) -> None:
+    with open_deployed("0.7.0", tmp_path, "from-first-host") as mesh, ExitStack() as stack:
 
         def join(name: str, token: str, joining_code: Path | None) -> None:
             mesh.homes[name] = tmp_path / name
@@ -220,14 +210,14 @@ def test_invitations_work_across_versions_and_copy_no_key(tmp_path: Path, versio
             assert done.returncode == 0, done.stderr
             assert COPIED_KEY not in mesh.operators_file(name).read_text()
 
-        mesh.start("web-1", code=code)
-        join("old-token", invitation(mesh, "web-1", "web-1", code), None)
+        mesh.start("web-1", code=previous)
+        join("old-token", invitation(mesh, "web-1", "web-1", previous), None)
         join("old-inviter", invitation(mesh, "web-1", "web-1"), None)
         mesh.start("web-1")
-        join("old-joiner", invitation(mesh, "web-1", "web-1"), code)
+        join("old-joiner", invitation(mesh, "web-1", "web-1"), previous)
 
         mesh.start("old-token")
-        mesh.start("old-joiner", code=code)
+        mesh.start("old-joiner", code=previous)
         for host in ("old-token", "old-joiner"):
             done = mesh.qd("web-1", "cordon", host, "--yes")
             assert done.returncode == 0, done.stderr

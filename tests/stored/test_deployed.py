@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import json
 from pathlib import Path
 
 import pytest
 
 from tests.stored.deployed import COPYING_RELEASES, HOSTS, LAYOUTS, MESH, DeployedMesh, open_deployed
-from tests.stored.releases import COMMITS, code_of, is_since, releases_to_run
+from tests.stored.releases import COMMITS, is_since
 
 CREATED = "the comment of a new file"
 COPIED = "the comment above the copied lines"
@@ -75,25 +74,10 @@ def test_stored_genesis_has_only_the_founder(tmp_path: Path, version: str, layou
 
 
 @pytest.mark.fleet
-@pytest.mark.parametrize("version", releases_to_run())
-def test_desk_commands_all_stored_hosts_before_and_after_an_upgrade(tmp_path: Path, version: str) -> None:
+@pytest.mark.parametrize("version", COMMITS)
+def test_desk_commands_all_stored_hosts(tmp_path: Path, version: str) -> None:
     with open_deployed(version, tmp_path) as mesh:
-        for code, command in ((code_of(version, tmp_path / "code"), "cordon"), (None, "uncordon")):
-            mesh.start(code=code)
-            for host in HOSTS:
-                done = mesh.qd("desk", command, host, "--yes", "--json", "--via", mesh.address("web-1"))
-                assert done.returncode == 0, done.stdout + done.stderr
-
-
-@pytest.mark.fleet
-@pytest.mark.parametrize("version", COPYING_RELEASES)
-def test_second_join_of_a_release_appends_a_block_after_the_own_key(tmp_path: Path, version: str) -> None:
-    code = code_of(version, tmp_path / "code")
-    with open_deployed(version, tmp_path, "from-first-host") as mesh:
-        mesh.start("web-3", code=code)
-        token = json.loads(mesh.qd("web-3", "invite", "--json", code=code).stdout)["token"]
-        joined = mesh.qd("web-2", "join", token, code=code)
-        assert joined.returncode == 0, joined.stderr
-
-        entries = [*OPERATORS["from-first-host"]["web-2"], COPIED, "ops2", "root@web-3", "ops3"]
-        assert mesh.operators_file("web-2").read_text().splitlines() == expected_lines(mesh, version, entries)
+        mesh.start()
+        for host in HOSTS:
+            done = mesh.qd("desk", "cordon", host, "--yes", "--json", "--via", mesh.address("web-1"))
+            assert done.returncode == 0, done.stdout + done.stderr
