@@ -43,7 +43,7 @@ class ReceiverNeeds(NamedTuple):
 
     @property
     def text(self) -> str:
-        """A string that identifies this set of capabilities, for use as a key."""
+        """Identifies this set of capabilities. Nodes exchange its hash to elect a sender, so its form must not change."""
         return "\0".join((*self.contacts, "", self.program, str(self.apprise)))
 
 
