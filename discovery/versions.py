@@ -5,6 +5,7 @@ A mesh runs one version, except during an upgrade. Each node advertises its leve
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING
 
@@ -32,6 +33,11 @@ def runs_this_version(node: Record | Mapping[str, object]) -> bool:
 def is_too_old(node: Record | Mapping[str, object]) -> bool:
     """Returns True if the node can't run beside this version."""
     return _level(node) < OLDEST_PEER_LEVEL
+
+
+def is_too_old_release(number: str) -> bool:
+    """Returns True if agents of that release, such as `0.6.0`, can't run beside this version."""
+    return tuple(map(int, re.findall(r"\d+", number)[:2])) < (0, OLDEST_PEER_LEVEL)
 
 
 def other_version(*names: str) -> str:
