@@ -7,12 +7,21 @@ from collections.abc import Mapping, Sequence
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, TypeVar, overload
 
+from discovery.time_units import DAY_S, HOUR_MS, HOUR_S, MINUTE_S
+
 if TYPE_CHECKING:
     from agent.core.host_metrics import Unit
 
 UNKNOWN = "–"
-HALF_DAY_MS = 12 * 3_600_000
+HALF_DAY_MS = 12 * HOUR_MS
 """A time without a date is unambiguous for this long."""
+_AGE_UNITS = (
+    (1, MINUTE_S, "s"),
+    (MINUTE_S, HOUR_S, "m"),
+    (HOUR_S, 2 * DAY_S, "h"),
+    (DAY_S, 1000 * DAY_S, "d"),
+)
+"""Length of a unit, the age from which the next one is used, and its symbol."""
 
 
 def finite_number(value: object) -> float | None:
@@ -46,16 +55,16 @@ def age(ms: float | None) -> str:
     if ms is None:
         return UNKNOWN
     seconds = max(0, int(ms // 1000))
-    for size, limit, unit in ((1, 60, "s"), (60, 3600, "m"), (3600, 172_800, "h"), (86_400, 86_400_000, "d")):
+    for size, limit, unit in _AGE_UNITS:
         if seconds < limit:
             return f"{seconds // size}{unit}"
-    return f"{seconds // 31_536_000}y"
+    return f"{seconds // (365 * DAY_S)}y"
 
 
 def countdown(ms: float) -> str:
     """Returns the time left as `4:20` or `1:02:03`; `0:00` once it is past."""
     left = max(0, math.ceil(ms / 1000))
-    hours, rest = divmod(left, 3600)
+    hours, rest = divmod(left, HOUR_S)
     return f"{hours}:{rest // 60:02}:{rest % 60:02}" if hours else f"{rest // 60}:{rest % 60:02}"
 
 

@@ -7,9 +7,10 @@ from collections import Counter
 
 import msgspec
 
+from discovery.time_units import MINUTE_MS
+
 DISK_KEYWORDS = (b"error, dev ", b"-fs (", b"XFS (", b"Aborting journal")
 """Substrings for a quick filter: every relevant kernel log record contains one of them."""
-MINUTE_MS = 60_000
 DISKS_MAX = 256
 _IO_ERROR = re.compile(
     r"(?:\w+: )?(?P<what>(?!operation not supported)[\w/ ]+ error), dev (?P<disk>\w+), sector \d+"

@@ -23,6 +23,7 @@ from agent.process.event_log import wall_ms
 from agent.process.shutdown import Shutdown
 from agent.process.system.os_info import uptime_ms
 from discovery.error_log import log_and_ignore
+from discovery.time_units import WEEK_MS
 
 logger = logging.getLogger(__name__)
 
@@ -31,7 +32,7 @@ EVENTS_FACT = "host_events"
 RUNNING_FACT = "running_in_boot"
 EVENTS_MAX = 16
 """Maximum number of stored events of each kind."""
-RETENTION_MS = 7 * 24 * 3_600_000
+RETENTION_MS = WEEK_MS
 SAME_KILL_MS = 60_000
 """Repeated OOM kills of one program within this time are listed once."""
 CLOCK_WAIT_MS = 120_000

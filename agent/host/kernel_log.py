@@ -191,5 +191,5 @@ def _split_record(record: bytes, boot_ms: int) -> tuple[int, KernelLine] | None:
     if len(fields) < 3 or not all(field.isdigit() for field in fields[:3]):
         return None
     line = _ESCAPED.sub(lambda match: bytes([int(match[1], 16)]), rest.partition(b"\n")[0])
-    text = clean(line.replace(b"\n", b" ").replace(b"\t", b" ").decode(errors="backslashreplace"))
+    text = clean(line.decode(errors="backslashreplace"))
     return int(fields[0]), KernelLine(boot_ms + (host_time_ms(fields[2], 10**6) or 0), text)

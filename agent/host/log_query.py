@@ -10,7 +10,7 @@ from collections.abc import AsyncGenerator, AsyncIterator
 import msgspec
 
 from agent.core.api.logs import LogFilter, LogMessage, Position, SentLine
-from agent.mesh.network.call_params import LIMIT_MAX, checked_count
+from agent.mesh.network.call_params import checked_count
 from agent.process.system.log_levels import LEVELS, has_min_level
 from discovery.errors import RemoteError
 from discovery.text import os_text
@@ -65,10 +65,7 @@ class LogQuery(msgspec.Struct, frozen=True):
 
     @classmethod
     def of(cls, request: LogFilter) -> LogQuery:
-        """Builds a LogQuery from an RPC request. Raises RemoteError if a field is invalid.
-
-        Fields may be missing: clients of version 0.2.0 send only `limit` and `follow`.
-        """
+        """Builds a LogQuery from an RPC request. Raises RemoteError if a field is invalid."""
         text = request.get("text", "")
         if len(text) > TEXT_MAX_CHARS:
             raise RemoteError(f"text: at most {TEXT_MAX_CHARS} characters expected")
@@ -97,10 +94,12 @@ class LogQuery(msgspec.Struct, frozen=True):
         )
 
     def params(self) -> LogFilter:
-        """Returns the query in wire form. A node of 0.2.0 reads only `limit` and `follow`."""
-        request = LogFilter(limit=LIMIT_MAX if self.limit is None else self.limit, follow=self.follow)
+        """Returns the query in wire form."""
+        request = LogFilter(follow=self.follow)
         if self.limit is None:
             request["all"] = True
+        else:
+            request["limit"] = self.limit
         if self.since_ms is not None:
             request["since_ms"] = self.since_ms
         if self.until_ms is not None:

@@ -15,11 +15,12 @@ from agent.chain.journal.journal import Journal
 from agent.host.services.failed_services import ServiceFailure
 from agent.host.services.timer_jobs import without_job_status
 from agent.process.event_log import wall_ms
+from discovery.time_units import WEEK_MS
 
 logger = logging.getLogger(__name__)
 
 FACT = "service_failures"
-RETENTION_MS = 7 * 24 * 3_600_000
+RETENTION_MS = WEEK_MS
 FAILURES_MAX = 32
 PER_SERVICE_MAX = 8
 """Limit for one service, so that a flapping service doesn't displace all others."""

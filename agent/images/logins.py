@@ -126,9 +126,9 @@ def _login_in(path: Path, uid: int, reference: ImageReference) -> Login | None:
     except (FileNotFoundError, NotADirectoryError):
         return None
     except OSError as error:
-        raise LoginUnreadable(f"{os_text(path)} can't be read: {error.strerror}") from None
+        raise LoginUnreadable(f"{path} can't be read: {error.strerror}") from None
     except (ValueError, RecursionError):
-        raise LoginUnreadable(f"{os_text(path)} is not a valid login file") from None
+        raise LoginUnreadable(f"{path} is not a valid login file") from None
 
 
 def _read_config(path: Path, uid: int) -> Mapping[str, object]:
@@ -136,8 +136,11 @@ def _read_config(path: Path, uid: int) -> Mapping[str, object]:
         status = os.fstat(file.fileno())
         # The file names a program to run as `uid`, so no other user may control it.
         if not stat.S_ISREG(status.st_mode) or status.st_uid not in (uid, 0):
-            raise LoginUnreadable(f"{os_text(path)} belongs to another user, or is not a regular file")
-        text = decode_text(file.read(FILE_MAX_BYTES), "replace")
+            raise LoginUnreadable(f"{path} belongs to another user, or is not a regular file")
+        try:
+            text = decode_text(file.read(FILE_MAX_BYTES), "replace")
+        except ValueError as error:
+            raise LoginUnreadable(f"{path}: {error}") from None
     return mapping(json.loads(text.strip() or "{}"))
 
 

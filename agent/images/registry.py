@@ -20,6 +20,7 @@ from agent.images.running import RunningImage
 from agent.process.masking import Source, mask
 from discovery.error_log import log_and_ignore
 from discovery.errors import Refused, Unreachable
+from discovery.text import error_text
 
 logger = logging.getLogger(__name__)
 
@@ -55,7 +56,7 @@ def resolve_digest(containers: Sequence[RunningImage], *, may_change_engine: boo
         if login is not None:
             headers["X-Registry-Auth"] = login.header(registry, is_podman=first.is_podman)
     except LoginUnreadable as error:  # a public image needs no login
-        login_hint = str(error)
+        login_hint = error_text(error)
 
     if first.is_podman:
         request = _ask_podman(containers, headers, may_change_engine)

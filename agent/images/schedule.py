@@ -6,8 +6,9 @@ import hashlib
 
 import msgspec
 
-DAY_S = 86_400.0
-DRIFT_MAX_S = 3600.0
+from discovery.time_units import DAY_S, HOUR_S
+
+DRIFT_MAX_S = HOUR_S
 """Each host adds its own share of this time to a day, so that hosts which started together drift apart."""
 START_SPREAD_PER_HOST_S = 15.0
 

@@ -11,13 +11,14 @@ import msgspec
 from agent.core.lists.images import ImageState
 from agent.images.running import RunningImage
 from agent.process.system.small_files import locked_folder, write_file
+from discovery.time_units import DAY_MS, HOUR_MS
 
 logger = logging.getLogger(__name__)
 
-STALE_MS = 2 * 86_400_000
-CLOCK_SLACK_MS = 3_600_000
+STALE_MS = 2 * DAY_MS
+CLOCK_SLACK_MS = HOUR_MS
 """A check may be this far in the future, so that a small correction of the clock doesn't void the result."""
-RETENTION_MS = 30 * 86_400_000
+RETENTION_MS = 30 * DAY_MS
 EARLIER_IMAGES_MAX = 4
 _FILE = "tags.json"
 

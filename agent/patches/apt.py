@@ -28,6 +28,7 @@ from agent.patches.manager import (
     without_secrets,
 )
 from agent.patches.package_state import Plan
+from discovery.time_units import HOUR_S
 from discovery.wording import some_names
 
 PROGRAM = "apt-get"
@@ -43,7 +44,7 @@ TARGET_FORMAT = "$(SITE) $(RELEASE) $(METAKEY) $(FILENAME)"
 MARK_FILE = "quarterdeck-fetch-failed"
 """Marker file in apt's lists folder. apt deletes unknown files there only after an update without errors, so a
 missing marker shows that somebody's update succeeded."""
-LOCK_WAIT_S = 3600.0
+LOCK_WAIT_S = HOUR_S
 LOCK_RETRY_S = 1.0
 _LOCKED = re.compile(r"^E: Could not get lock (/\S*[^\s.])", re.MULTILINE)
 _INSTALL = re.compile(r"^Inst (\S+) (?:\[(\S+)\] )?\((\S+) ([^)]*)\)", re.MULTILINE)

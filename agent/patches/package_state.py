@@ -14,6 +14,7 @@ from agent.patches.kernels import is_kernel
 from agent.process.masking import Source, mask
 from agent.process.privileges import is_confined
 from agent.process.system.small_files import write_file
+from discovery.time_units import WEEK_MS
 from discovery.wording import some_names, span_text
 
 S = TypeVar("S", bound=msgspec.Struct)
@@ -21,7 +22,7 @@ S = TypeVar("S", bound=msgspec.Struct)
 STATE_FILE = "patches.json"
 REFRESH_FILE = "refresh.json"
 PLAN_FILE = "plan.json"
-LISTS_MAX_AGE_MS = 7 * 86_400_000
+LISTS_MAX_AGE_MS = WEEK_MS
 """Age of the package lists beyond which pending upgrades count as unknown."""
 WATCHED = (
     *("/var/lib/dpkg/status", "/var/lib/apt/lists", "/var/lib/apt/lists/partial"),
@@ -54,14 +55,13 @@ class Refresh(msgspec.Struct, frozen=True):
     """Result of this agent's last attempt to fetch the package lists."""
 
     at_ms: int
-    fetched_ms: int | None
-    """Time at which this agent last fetched all lists."""
-    error: str | None = None
     sources: dict[str, int] = {}
     """Time of this agent's last successful fetch of each package source."""
     failed: list[FailedSource] = []
     is_marked: bool = False
     """True if a failed fetch left a marker file, which the next successful update by anyone removes."""
+    fetched_ms: int | None = None
+    """Unused, but the previous release needs the key to read this file after a rollback."""
 
 
 class StaleUnits(msgspec.Struct, frozen=True):

@@ -45,6 +45,7 @@ from agent.process.ticker import longer_when_idle, tick
 from discovery.error_log import log_and_ignore
 from discovery.errors import Refused
 from discovery.member import PatchCounts
+from discovery.time_units import DAY_MS, HOUR_S
 
 logger = logging.getLogger(__name__)
 
@@ -59,10 +60,10 @@ REFRESH_TIMEOUT_S = PATCHES.refresh_s - 10
 UNITS_TIMEOUT_S = 60.0
 READ_AGAIN_S = 600.0
 """Retry interval after a failure to read the packages or units."""
-REFRESH_AGE_MS = 86_400_000
-SOURCE_LOST_MS = 3 * 86_400_000
-FIRST_REFRESH_S = 3600.0
-REFRESH_AGAIN_S = 3 * 3600.0
+REFRESH_AGE_MS = DAY_MS
+SOURCE_LOST_MS = 3 * DAY_MS
+FIRST_REFRESH_S = HOUR_S
+REFRESH_AGAIN_S = 3 * HOUR_S
 UNITS_MAX_AGE_S = 10.0
 """Time for which requests reuse the last scan for units that need a restart."""
 COUNT_MAX = 65535

@@ -29,7 +29,7 @@ def find_reboot_reason(root: str) -> str:
         if (top / name).exists():
             with contextlib.suppress(OSError):
                 packages = dict.fromkeys(
-                    (top / f"{name}.pkgs").read_bytes().decode(errors="backslashreplace").split()
+                    (top / f"{name}.pkgs").read_text("utf-8", "backslashreplace").split()
                 )
                 if packages:
                     return f"/{name} names {some_names(packages, NAMES_MAX)}"

@@ -82,7 +82,9 @@ def loaded_files(process: Process) -> set[str]:
     if _is_guest(process):
         return set()
     paths = _CODE.findall(Path(f"{PROC}/{process.pid}/maps").read_bytes())
-    return {os_text(path) for path in (*paths, _script_of(process)) if path is not None}
+    return {
+        path.decode(errors="backslashreplace") for path in (*paths, _script_of(process)) if path is not None
+    }
 
 
 def replaced_files(maps: bytes) -> list[bytes]:

@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
 
+import msgspec
+
+from agent.migrations.package_refresh import upgrade_refresh
+from agent.migrations.rewrite import MALFORMED
 from agent.patches.manager import FetchResult, Manager
-from agent.patches.package_state import ALL_SOURCES, REFRESH_FILE, FailedSource, Refresh, load, store
+from agent.patches.package_state import ALL_SOURCES, REFRESH_FILE, FailedSource, Refresh, store
 from agent.process.event_log import wall_ms
 from discovery.wording import some_names
 
@@ -41,6 +46,16 @@ class SourceLists(NamedTuple):
         return "; ".join(messages) or None
 
 
+def _load_refresh(folder: Path, sources: Iterable[str]) -> Refresh:
+    """Returns the result of the last fetch; an empty one if its file is missing or corrupt."""
+    try:
+        stored = msgspec.json.decode((folder / REFRESH_FILE).read_bytes())
+        upgrade_refresh(stored, sources)
+        return msgspec.convert(stored, Refresh)
+    except (OSError, msgspec.MsgspecError, *MALFORMED):
+        return Refresh(0)
+
+
 def _has_other_program_fetched_all(manager: Manager, last_refresh: Refresh) -> bool:
     """Returns True if another program has fetched every package list since this agent's fetch failed.
 
@@ -59,14 +74,12 @@ def read_lists(manager: Manager, folder: Path) -> SourceLists:
     # A source's time is None if its list is missing. Below, a time of 0 means that no fetch is known.
     file_times = manager.lists()
     last_attempt_ms = manager.tried_ms()
-    last_refresh = load(folder / REFRESH_FILE, Refresh) or Refresh(0, None)
+    last_refresh = _load_refresh(folder, file_times)
     other_program_fetch_ms = 0
     if _has_other_program_fetched_all(manager, last_refresh):
         other_program_fetch_ms = last_attempt_ms or 0
-    # 0.4.0 stored one time for all sources.
-    agent_fetch_times = last_refresh.sources or dict.fromkeys(file_times, last_refresh.fetched_ms or 0)
     latest_times = {
-        name: max(at_ms, agent_fetch_times.get(name, 0), other_program_fetch_ms)
+        name: max(at_ms, last_refresh.sources.get(name, 0), other_program_fetch_ms)
         for name, at_ms in file_times.items()
         if at_ms
     }
@@ -84,17 +97,17 @@ def read_lists(manager: Manager, folder: Path) -> SourceLists:
 
 def _still_failed(last_refresh: Refresh, fetched_ms: dict[str, int]) -> list[FailedSource]:
     """Returns the sources that failed in `last_refresh`, are still configured, and haven't been fetched since."""
-    failed = last_refresh.failed
-    if not failed and last_refresh.error:
-        failed = [FailedSource(ALL_SOURCES, last_refresh.error, last_refresh.at_ms, was_fetched=False)]
     latest_ms = {**fetched_ms, ALL_SOURCES: max(fetched_ms.values(), default=0)}
-    return [each for each in failed if each.name in latest_ms and latest_ms[each.name] <= last_refresh.at_ms]
+    return [
+        each
+        for each in last_refresh.failed
+        if each.name in latest_ms and latest_ms[each.name] <= last_refresh.at_ms
+    ]
 
 
 def refresh(manager: Manager, folder: Path) -> FetchResult:
     """Fetches the package lists, and stores each source's success or failure in `folder`."""
     failing_since_ms = {each.name: each.since_ms for each in read_lists(manager, folder).failed}
-    last_refresh = load(folder / REFRESH_FILE, Refresh) or Refresh(0, None)
     fetched = manager.refresh()
     # `fetched.failed` has an error per source. `fetched.error` is the error of the fetch as a whole.
     errors = fetched.failed
@@ -106,6 +119,7 @@ def refresh(manager: Manager, folder: Path) -> FetchResult:
     is_marked = manager.mark() if errors else False
 
     sources = manager.lists()
+    last_refresh = _load_refresh(folder, sources)
     now_ms = wall_ms()
     # The time of the last successful fetch of each source that is still configured.
     success_ms = {name: at_ms for name, at_ms in last_refresh.sources.items() if name in sources}
@@ -118,11 +132,6 @@ def refresh(manager: Manager, folder: Path) -> FetchResult:
     if fetched.has_any_source:
         success_ms |= {name: now_ms for name in sources if name not in errors}
 
-    # The time of the last fetch in which no source failed.
-    all_fetched_ms = last_refresh.fetched_ms if errors else now_ms
     with contextlib.suppress(OSError):
-        store(
-            folder / REFRESH_FILE,
-            Refresh(now_ms, all_fetched_ms, fetched.error, success_ms, failed, is_marked),
-        )
+        store(folder / REFRESH_FILE, Refresh(now_ms, success_ms, failed, is_marked))
     return fetched

@@ -8,9 +8,7 @@ import subprocess
 import pytest
 
 from tests.agent.images.fake_docker import fake_docker
-from tests.fleet.test_upgrade import released_agent
 from tests.needs import need
-from tests.stored.releases import code_of
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.fleet
@@ -71,28 +69,3 @@ def test_update_and_rollback_need_admin(fleet, docker, tmp_path):
         assert "needs role admin" in refused.stderr
     assert fleet.qd_json("jobs") == []
     assert docker.lookups == []
-
-
-def test_image_jobs_and_windows_are_refused_while_a_host_runs_0_6_0(fleet, docker, tmp_path):
-    new = fleet.agent("new").start()
-    old = released_agent(fleet, "old", code_of("0.6.0", tmp_path / "code"))
-    old.env["DOCKER_HOST"] = fleet.env["DOCKER_HOST"]
-    fleet.converged([new, old.start()])
-    spec = tmp_path / "spec.toml"
-    spec.write_text(
-        '[[patch]]\nname = "a"\nschedule = "0 3 29 2 *"\ntimezone = "UTC"\non = "node=new"\n'
-        'images = ["shop"]\npackages = false\n'
-    )
-    for via in ("new", "old"):
-        for command in ("images update new", "images rollback old/shop/app", f"apply {spec}"):
-            refused = fleet.qd(*command.split(), "--yes", "--via", via)
-            assert refused.returncode == 1
-            assert "(old_build)" in refused.stderr
-    assert [row["code"] for row in fleet.qd_json("images", "update", "new", "--yes")] == ["old_build"]
-    assert fleet.qd_json("jobs") == []
-
-    old.stop()
-    wait_until(lambda: fleet.qd("apply", str(spec), "--yes").returncode == 0, "the window is accepted")
-    updated = fleet.qd("images", "update", "new", "--yes")
-    assert updated.returncode == 0, updated.stderr
-    assert "neither a Compose service nor a Quadlet" in updated.stdout + updated.stderr

@@ -4,27 +4,20 @@ from __future__ import annotations
 
 import os
 import signal
-import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from agent.process.home.home import read_identity
-from discovery.identity import Identity
 from tests.agent.host.services.guests.proxmox.fake_node import FakeNode, Kernel
 from tests.fleet.alert_receiver import AlertReceiver
 from tests.fleet.harness import Fleet
-from tests.fleet.test_upgrade import released_agent, run_released_qd
 from tests.needs import needs
-from tests.stored.releases import code_of
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.fleet, needs(root=True)]
 
 SPEC = '[[alert]]\nname = "service failed"\nfor = "1s"\n'
 PROGRAM = '#!/bin/sh\necho "${0##*/} $*" >> /run/commands\n'
-TAKEOVER_S = 30
-"""Time in which another agent would take over an alert, and resolve or repeat it."""
 CONTAINER_ID = 1000 + os.getpid()
 """Unique, because all processes of this machine share the names of abstract sockets."""
 
@@ -98,45 +91,6 @@ def test_crash_notifies_once_and_a_requested_stop_does_not(fleet, node, tmp_path
         assert guests(fleet)["shop"]["state"] == "running"
         assert (len(receiver.of("shop")), receiver.of("resolver"), receiver.of("scratch")) == (1, [], [])
     assert commands(node) == [f"pct shutdown {CONTAINER_ID}", "qm start 100"]
-
-
-def give_higher_id_than_pve1(fleet, name):
-    """Of the agents on one machine, the lowest id reports failed services. Only pve1 can see the guests."""
-    state = fleet.home / "state" / "alpha"
-    pve1 = read_identity(state / "pve1" / "identity_ed25519", "node key")
-    identity = Identity.generate()
-    while identity.id < pve1.id:
-        identity = Identity.generate()
-    (state / name).mkdir(mode=0o700)
-    key_file = state / name / "identity_ed25519"
-    key_file.touch(0o600)
-    key_file.write_bytes(identity.to_openssh())
-
-
-@pytest.mark.soak
-def test_crash_notifies_once_beside_an_agent_of_0_6_0(fleet, node, tmp_path):
-    code = code_of("0.6.0", tmp_path / "code")
-    new = fleet.agents["pve1"]
-    give_higher_id_than_pve1(fleet, "old")
-    old = released_agent(fleet, "old", code).start()
-    fleet.converged([new, old])
-    with AlertReceiver() as receiver:
-        (tmp_path / "spec.toml").write_text(SPEC)
-        assert fleet.qd("contacts", "add", "phone", receiver.url).returncode == 0
-        assert fleet.qd("apply", str(tmp_path / "spec.toml"), "--yes").returncode == 0
-        node.kill(node.guests["100"])
-        receiver.wait("shop", timeout_s=120)
-        assert "shop" in run_released_qd(code, fleet, "status").stdout
-
-        new.stop()
-        time.sleep(TAKEOVER_S)
-        new.start().wait("node.ready", 60)
-        time.sleep(TAKEOVER_S)
-        assert receiver.of("shop", "over") == []
-        node.start(node.guests["100"])
-        receiver.wait("shop", "over", timeout_s=180)
-        assert len(receiver.of("shop")) == 1
-    assert not old.of("node.defect")
 
 
 def test_guests_are_listed_and_stopped_and_keep_their_state_while_their_files_hang(fleet, node):

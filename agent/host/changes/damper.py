@@ -9,12 +9,11 @@ from collections.abc import Iterable
 import msgspec
 
 from agent.host.changes.change import Change
+from discovery.time_units import DAY_MS, HOUR_MS
 
 logger = logging.getLogger(__name__)
 
 
-HOUR_MS = 3_600_000
-DAY_MS = 24 * HOUR_MS
 SINGLE_PER_DAY = 20
 """Number of changes per subject and day that are recorded individually. Further changes are merged into one per hour."""
 SUBJECTS_MAX = 10_000

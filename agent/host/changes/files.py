@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import stat
 from collections.abc import Callable, Iterator, Mapping
 
 import msgspec
@@ -32,7 +31,7 @@ class FileState(msgspec.Struct, frozen=True, array_like=True):
     uid: int
     gid: int
     ctime_ns: int = 0
-    """Reveals an edit that preserved size and mtime. 0 in states stored by versions up to 0.3.0."""
+    """Reveals an edit that preserved size and mtime."""
 
 
 FolderState = Mapping[str, FileState]
@@ -57,9 +56,7 @@ def compare_folder(
     `changed_ms` has the change time of each existing file, and `gone_ms` is the time to report for deleted files.
     `owner(uid, gid)` formats an owner's name.
     """
-    names = sorted(
-        name for name in before.keys() | after.keys() if _differ(before.get(name), after.get(name))
-    )
+    names = sorted(name for name in before.keys() | after.keys() if before.get(name) != after.get(name))
     if len(names) > SINGLE_MAX:
         latest_ms = max(changed_ms.get(name, gone_ms) for name in names)
         yield Change(
@@ -84,14 +81,6 @@ def compare_folder(
             None if old is None else _describe_state(prefix, old, owner, with_permissions),
             None if new is None else _describe_state(prefix, new, owner, with_permissions),
         )
-
-
-def _differ(old: FileState | None, new: FileState | None) -> bool:
-    if old is None or new is None or old.ctime_ns:
-        return old != new
-    # The old state is from version 0.3.0 or earlier, which stored no ctime and didn't follow symlinks.
-    is_now_followed = stat.S_ISLNK(old.mode) and not stat.S_ISLNK(new.mode)
-    return not is_now_followed and old != msgspec.structs.replace(new, ctime_ns=0)
 
 
 def _classify(folder: str, name: str) -> tuple[str, str, str]:

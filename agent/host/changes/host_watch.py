@@ -25,12 +25,15 @@ from agent.host.changes.folder_tree import Folders, FolderTree
 from agent.host.changes.host_parts import InventoryWatch, addresses, boot, disks, is_same_boot
 from agent.host.changes.package_lists import RPM_FORMAT, apk_packages, compare_packages, rpm_packages
 from agent.host.changes.package_logs import Parser, dpkg_changes, pacman_changes, without_last_package
+from agent.migrations.host_state import upgrade_host_state
+from agent.migrations.rewrite import MALFORMED
 from agent.process.event_log import wall_ms
 from agent.process.home import write_private
 from agent.process.system.inotify import FileWatcher
 from agent.process.system.os_info import host_name
 from discovery.error_log import log_and_ignore
 from discovery.text import os_text
+from discovery.time_units import DAY_MS
 
 logger = logging.getLogger(__name__)
 
@@ -60,7 +63,7 @@ PACKAGE_FOLDERS = (
 )
 """Package database folders. Any package change modifies at least one of them."""
 RPM_TIMEOUT_S = 60.0
-HISTORY_MS = 30 * 24 * 3_600_000
+HISTORY_MS = 30 * DAY_MS
 """Maximum age of the package changes that the very first scan imports from logs."""
 CLOCK_STEP_MS = 1_000
 DELTA_MAX_FRACTION = 0.25
@@ -166,7 +169,7 @@ class _Delta(msgspec.Struct):
     """An incremental snapshot: only the folders that differ from the full snapshot, and no packages."""
 
     after_ms: int
-    """The `seen_ms` of the full snapshot that this delta applies to. Version 0.3.0 rewrites only the full snapshot."""
+    """The `seen_ms` of the full snapshot that this delta applies to."""
     state: LastState
 
 
@@ -219,8 +222,10 @@ class StateFile:
 
     def _load_base(self) -> LastState:
         try:
-            return msgspec.msgpack.decode(self._path.read_bytes(), type=LastState)
-        except (OSError, msgspec.MsgspecError) as error:
+            state = msgspec.msgpack.decode(self._path.read_bytes())
+            upgrade_host_state(state)
+            return msgspec.convert(state, LastState)
+        except (OSError, msgspec.MsgspecError, *MALFORMED) as error:
             logger.debug("no usable host state (%s), starting with an empty one", type(error).__name__)
             return LastState()
 
@@ -422,7 +427,6 @@ class HostWatch:
 
 def _package_list_changes(last: LastState, now_ms: int) -> Iterator[Change]:
     """Yields the changes to apk and rpm packages, and stores the new package lists in `last`."""
-    last.packages.pop("rpm", None)  # up to 0.3.0: one version of each name, which can't be compared
     for manager, read in (("apk", _read_apk), ("rpm by version", _read_rpm)):
         packages = read()
         if packages is None:

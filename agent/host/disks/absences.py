@@ -60,7 +60,7 @@ class HostState(NamedTuple):
 
 def cached_pools(cache: bytes) -> set[str]:
     """Returns the pool names in the contents of zpool.cache."""
-    return set(map(os_text, _CACHED_NAME.findall(cache)))
+    return {name.decode(errors="backslashreplace") for name in _CACHED_NAME.findall(cache)}
 
 
 def current_records(
@@ -149,9 +149,8 @@ def _mount_point_of(unit: str) -> str | None:
     if not unit.endswith(".mount"):
         return None
     path = unit.removesuffix(".mount").replace("-", "/").encode()
-    return "/" + re.sub(rb"\\x([0-9a-f]{2})", lambda match: bytes([int(match[1], 16)]), path).decode(
-        errors="backslashreplace"
-    )
+    unescaped = re.sub(rb"\\x([0-9a-f]{2})", lambda match: bytes([int(match[1], 16)]), path)
+    return "/" + unescaped.decode(errors="backslashreplace")
 
 
 def missing_reason(seen: KnownMount) -> str:

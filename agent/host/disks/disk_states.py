@@ -12,9 +12,10 @@ from agent.core.lists.disks import FILLING, FULL, HANGING, OK, READ_ONLY, STATE_
 from agent.core.quantities import size_text
 from agent.host.disks.block_devices import BlockState
 from agent.host.disks.file_systems import THIN_POOL, FileSystem
-from agent.host.disks.forecast import DAY_S, Trend
+from agent.host.disks.forecast import Trend
 from agent.host.disks.space import Shortage, Space, round_up, shortage
 from discovery.text import os_text
+from discovery.time_units import DAY_S
 from discovery.wording import counted, span_text
 
 logger = logging.getLogger(__name__)

@@ -42,6 +42,7 @@ from agent.process.ticker import tick
 from discovery.errors import Refused
 from discovery.member import MOUNT_MAX_BYTES
 from discovery.text import os_text
+from discovery.time_units import HOUR_S
 
 logger = logging.getLogger(__name__)
 
@@ -53,7 +54,7 @@ RESPONSE_WAIT_S = 1.0
 """Time that a request waits for a new poll before it gets the previous result."""
 FIRST_WAIT_S = 8.0
 """Time that a request waits for the first poll."""
-STORE_EVERY_S = 3600.0
+STORE_EVERY_S = HOUR_S
 HISTORY_FACT = "disks"
 MOUNTS = "proc/self/mountinfo"
 MOUNTS_OF_INIT = "proc/1/mountinfo"

@@ -43,7 +43,7 @@ def read_sizes(request: SizesRequest) -> Sizes:
     top = request.path
     try:
         if _ESCAPED_BYTE.search(top) and not os.path.lexists(top):
-            # Undo the hex escapes with which `host_text` displays names that aren't UTF-8.
+            # Undo the hex escapes with which `os_text` displays names that aren't UTF-8.
             top = _ESCAPED_BYTE.sub(lambda match: chr(0xDC00 + int(match[1], 16)), top)
         top = os.path.realpath(top, strict=True)
         status = os.lstat(top)
@@ -253,7 +253,8 @@ def _deleted_files(top: str, numbers: set[str], deadline: float) -> Iterator[Lis
             status = link.stat()
             if status.st_blocks and not status.st_nlink and (status.st_dev, status.st_ino) not in seen:
                 seen.add((status.st_dev, status.st_ino))
-                holder = f"{(process / 'comm').read_bytes().decode(errors='backslashreplace').strip()} (pid {process.name})"
+                name = (process / "comm").read_text("utf-8", "backslashreplace").strip()
+                holder = f"{name} (pid {process.name})"
                 yield _entry(
                     path.removesuffix(_DELETED), BLOCK_BYTES * status.st_blocks, DELETED, held_by=holder
                 )

@@ -15,9 +15,7 @@ from typing import NamedTuple
 import msgspec
 
 from agent.host.disks.space import FULL_FROM
-
-HOUR_S = 3600
-DAY_S = 86_400
+from discovery.time_units import DAY_S, HOUR_S
 
 
 class Window(NamedTuple):

@@ -28,6 +28,7 @@ from agent.process.run_program import START_ERRORS, run_to_end
 from agent.process.system.path_calls import PATH_TIMEOUT_S, PathHangs, announce_path, call_on_path
 from agent.process.tasks import Tasks
 from discovery.error_log import log_and_ignore
+from discovery.time_units import DAY_S
 
 logger = logging.getLogger(__name__)
 
@@ -36,7 +37,7 @@ STAT = ("stat", "-f", "-c", "%S %b %f %a %c %d", "--")
 """Command that prints a file system's block and inode counts. Works with coreutils and BusyBox."""
 BATCH_TIMEOUT_S = 2.0
 """Timeout for querying several mounts with one command. After a timeout, each mount is queried separately."""
-WAIT_MAX_S = 86_400.0
+WAIT_MAX_S = DAY_S
 WAITING_PER_SERVER = 4
 POOLS_EVERY_S = 300.0
 """Maximum interval between two runs of `zfs list`."""

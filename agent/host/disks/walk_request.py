@@ -1,4 +1,4 @@
-"""The request and response of the child process that scans a folder's disk usage. A released wire format."""
+"""The request and response of the child process that scans a folder's disk usage."""
 
 from __future__ import annotations
 

@@ -22,12 +22,13 @@ from agent.host.hardware.block_disks import BlockDisk, block_disk, block_disks
 from agent.host.hardware.drive_reports import VIRTUAL, ScannedDrive, Unreadable
 from agent.host.hardware.indicators import traffic_of
 from agent.host.hardware.programs import run_tool
-from agent.host.hardware.readings import DAY_MS, Device, Drive, Hardware, HardwareRequest
+from agent.host.hardware.readings import Device, Drive, Hardware, HardwareRequest
 from agent.host.sysfs import are_devices_hidden, read_sysfs
 from agent.process.privileges import is_confined, needs_root
+from discovery.time_units import DAY_MS, HOUR_MS
 
 PARALLEL_QUERIES = 16
-IDLE_QUERY_INTERVAL_MS = 6 * 3_600_000
+IDLE_QUERY_INTERVAL_MS = 6 * HOUR_MS
 """Minimum interval between queries of an idle disk. ATA's longest spin-down timer is five and a half hours."""
 VANISHED_LISTED_MS = 7 * DAY_MS
 """Time for which a vanished drive stays listed, unless a new drive appears."""

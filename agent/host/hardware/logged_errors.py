@@ -6,8 +6,9 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
-from agent.host.disk_lines import MINUTE_MS, DiskError
-from agent.host.hardware.readings import DAY_MS, NO_NEW_ERRORS, WEEK_MS, Device, LoggedErrors
+from agent.host.disk_lines import DiskError
+from agent.host.hardware.readings import NO_NEW_ERRORS, Device, LoggedErrors
+from discovery.time_units import DAY_MS, MINUTE_MS, WEEK_MS
 
 RETENTION_MS = 2 * WEEK_MS
 """Retention of a disk's last error. In the second week even a virtual disk is listed as healthy, so its alert resolves."""

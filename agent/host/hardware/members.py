@@ -7,7 +7,8 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from agent.host.hardware.readings import NO_NEW_ERRORS, WEEK_MS, Count, Device, lost_members
+from agent.host.hardware.readings import NO_NEW_ERRORS, Count, Device, lost_members
+from discovery.time_units import WEEK_MS
 from discovery.wording import counted, some_names
 
 CHECKSUMS_FAILING = 10

@@ -30,7 +30,7 @@ from agent.host.hardware.indicators import (
     read_state_files,
     traffic_of,
 )
-from agent.host.hardware.readings import DAY_MS, Device, Hardware, HardwareRequest, is_sleep_reason
+from agent.host.hardware.readings import Device, Hardware, HardwareRequest, is_sleep_reason
 from agent.process.event_log import wall_ms
 from agent.process.process_id import boot_id
 from agent.process.reader import Reader, ReaderFailed
@@ -40,6 +40,7 @@ from agent.process.system.small_files import write_file
 from agent.process.tasks import Tasks
 from agent.process.ticker import tick
 from discovery.error_log import log_and_ignore
+from discovery.time_units import DAY_MS
 
 logger = logging.getLogger(__name__)
 

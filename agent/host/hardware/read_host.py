@@ -16,11 +16,12 @@ from agent.host.hardware.disk_use import apply_disk_use
 from agent.host.hardware.drives import read_drives
 from agent.host.hardware.members import MemberCounts
 from agent.host.hardware.pools import read_btrfs_pools, read_zfs_pools
-from agent.host.hardware.readings import WEEK_MS, Count, Device, Hardware, HardwareRequest
+from agent.host.hardware.readings import Count, Device, Hardware, HardwareRequest
 from agent.host.hardware.volume_groups import read_volume_groups
 from agent.host.sysfs import read_sysfs, sorted_glob
 from agent.host.temperature import read_celsius
 from discovery.text import os_text
+from discovery.time_units import WEEK_MS
 
 TIMEOUT_S = 25.0
 UNCONNECTED_C = (127.0, 127.5, 128.0)

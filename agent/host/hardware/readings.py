@@ -1,4 +1,4 @@
-"""The request and response of the child process that reads the hardware. A released wire and storage format."""
+"""The request and response of the child process that reads the hardware. The response is also stored."""
 
 from __future__ import annotations
 
@@ -12,8 +12,6 @@ from agent.host.disk_lines import DiskError
 from discovery.wording import counted
 
 LOST_MAX = 16
-DAY_MS = 24 * 3_600_000
-WEEK_MS = 7 * DAY_MS
 NO_NEW_ERRORS = "no new errors for a week"
 STOPPED = "stopped"
 HealthState = Literal["ok", "warning", "failing", "unknown"]

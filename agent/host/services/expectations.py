@@ -14,6 +14,7 @@ from typing import Literal, NamedTuple
 import msgspec
 
 from agent.host.services.service import Service
+from discovery.time_units import HOUR_MS
 
 logger = logging.getLogger(__name__)
 
@@ -25,7 +26,7 @@ BOOT_GRACE_MS = 300_000
 """Time after a boot within which an expected service must start."""
 STRANDED_GRACE_MS = 300_000
 """Time for which a service may stay down without an alert after one of its dependencies has crashed."""
-RESUME_WITHIN_MS = 3_600_000
+RESUME_WITHIN_MS = HOUR_MS
 """Time after a stop within which a start makes a service expected again at once, as after an upgrade."""
 DOWN_SINCE_BOOT = "not running since the boot"
 

@@ -8,7 +8,9 @@ Such a service exits after each run, so being inactive between runs doesn't coun
 import re
 from typing import NamedTuple
 
-OVERDUE_MS = 15 * 60_000
+from discovery.time_units import MINUTE_MS
+
+OVERDUE_MS = 15 * MINUTE_MS
 """Delay after which a scheduled run that hasn't started is overdue. Allows for a previous run that is still going."""
 
 EARLY_MS = 1000

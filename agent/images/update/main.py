@@ -26,7 +26,7 @@ def preview(request: UpdateRequest) -> UpdatePlan:
     try:
         return Planner(request, is_dry_run=True).plan()
     except _EXPECTED_ERRORS as error:
-        return UpdatePlan(error=error_text(str(error)))
+        return UpdatePlan(error=error_text(error))
 
 
 def run_step(step: str, job_folder: Path) -> int:
@@ -44,7 +44,7 @@ def run_step(step: str, job_folder: Path) -> int:
         else:
             confirm_images(Path(request.folder), plan)
     except _EXPECTED_ERRORS as error:
-        plan.error = error_text(str(error))
+        plan.error = error_text(error)
     write_file(job_folder / PLAN_FILE, msgspec.json.encode(plan), durable=True)
     return 0 if plan.error is None else 1
 
@@ -53,4 +53,4 @@ if __name__ == "__main__":
     try:
         sys.exit(run_step(sys.argv[1], Path(sys.argv[2])))
     except (OSError, msgspec.DecodeError) as failure:  # such as a full disk
-        sys.exit(error_text(str(failure)))
+        sys.exit(error_text(failure))

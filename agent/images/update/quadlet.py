@@ -117,6 +117,5 @@ def _file_variables(argv: Sequence[str]) -> dict[str, str]:
 
 def _systemctl(verb: str, *arguments: str) -> str:
     manager = [] if os.geteuid() == 0 else ["--user"]
-    return run_tool(["systemctl", verb, *manager, *arguments], timeout_s=RESTART_TIMEOUT_S).decode(
-        errors="backslashreplace"
-    )
+    output = run_tool(["systemctl", verb, *manager, *arguments], timeout_s=RESTART_TIMEOUT_S)
+    return output.decode(errors="backslashreplace")

@@ -43,10 +43,13 @@ from agent.process.system.os_info import host_facts, system_name
 from agent.programs.supervisor import notify_socket
 from agent.programs.supervisor.daemon_log import decode_line
 from agent.programs.supervisor.exec_errors import exec_error
-from discovery.text import os_text
 from tests.agent.odd_values import assert_sendable, odd_bytes, odd_lines, odd_names, odd_seconds, odd_times
 
 odd_dates = st.sampled_from(["0000-00-00", "0001-01-01", "1969-12-31", "2026-02-30", "9999-12-31"])
+
+
+def shown_as(name: bytes | str) -> str:
+    return os.fsencode(name).decode(errors="backslashreplace")
 
 
 @contextlib.contextmanager
@@ -75,7 +78,7 @@ def test_file_is_listed_when_it_comes_changes_and_goes(folder: bytes, name: byte
             assert all(began_ms - 2000 <= change.at_ms <= wall_ms() for change in found)
             return [(c.subject, c.before is not None, c.after is not None) for c in found]
 
-        shown = f"{etc}/{os_text(folder)}/{os_text(name)}"
+        shown = f"{etc}/{shown_as(folder)}/{shown_as(name)}"
         assert look() == []
         file.parent.mkdir()
         file.touch()
@@ -119,9 +122,9 @@ def test_mount_is_listed_whatever_its_name_and_options(name: bytes, options: byt
         assert [each[:3] for each in read_mounts(table)] == [
             (f"/mnt/{os.fsdecode(name)}", "ext4", f"/dev/{os.fsdecode(name)}")
         ]
-        assert disks(table)[f"/mnt/{os_text(name)}"] == f"/dev/{os_text(name)}"
+        assert disks(table)[f"/mnt/{shown_as(name)}"] == f"/dev/{shown_as(name)}"
         (top / os.fsdecode(name)).mkdir(exist_ok=True)
-        assert f"{top}/{os_text(name)}" in [
+        assert f"{top}/{shown_as(name)}" in [
             row.path for row in read_sizes(SizesRequest(str(top), 5, 60)).entries
         ]
 
@@ -144,8 +147,8 @@ def test_package_logs_give_their_changes_after_any_line(name: bytes, date: str) 
 
 @given(odd_bytes, odd_times)
 def test_package_lists_can_be_stored(name: bytes, at: bytes) -> None:
-    rpm = rpm_packages(os_text(b"%b\t%b\t%b\nlast\t1\t5" % (name, name, at)).split("\n"))
-    apk = apk_packages(os_text(b"P:%b\nV:%b" % (name, name)).split("\n"))
+    rpm = rpm_packages(shown_as(b"%b\t%b\t%b\nlast\t1\t5" % (name, name, at)).split("\n"))
+    apk = apk_packages(shown_as(b"P:%b\nV:%b" % (name, name)).split("\n"))
     found: list[Change] = list(compare_packages({}, apk | rpm, 10_000))
     assert rpm["last\t\t1"] == ("1", 5) and all(0 < change.at_ms <= 10_000 for change in found)
     assert_sendable([rpm, apk, found])
@@ -155,7 +158,7 @@ def test_package_lists_can_be_stored(name: bytes, at: bytes) -> None:
 def test_lines_of_logs_are_safe_to_send_and_show(text: bytes, at: bytes) -> None:
     entry = {"MESSAGE": list(text), "SYSLOG_IDENTIFIER": list(text), "__REALTIME_TIMESTAMP": at.decode()}
     journal = parse_entry(json.dumps(entry).encode())
-    assert journal[0].by == os_text(text)
+    assert journal[0].by == shown_as(text)
     journal += parse_entry(
         b'{"MESSAGE": "%b", "__CURSOR": "\\udce9", "__REALTIME_TIMESTAMP": %b}' % (text, at)
     )
@@ -201,8 +204,8 @@ def test_process_is_read_whatever_its_name_and_arguments(name: bytes, word: byte
         ) as process:
             assert process.stdout is not None and process.stdout.readline()
             assert read_process(f"/proc/{process.pid}", process.pid) is not None
-            assert name_of(process.pid) == os_text(name[:15]).strip()
-            assert command_of(process.pid) == f"sh -c echo; read line {os_text(word)}"
+            assert name_of(process.pid) == shown_as(name[:15]).strip()
+            assert command_of(process.pid) == f"sh -c echo; read line {shown_as(word)}"
 
 
 @given(odd_names)
@@ -234,7 +237,7 @@ def test_names_of_host_users_and_groups_are_text(name: bytes) -> None:
         patch.setattr(pwd, "getpwuid", lambda uid: SimpleNamespace(pw_name=given_name))
         patch.setattr(grp, "getgrgid", lambda gid: SimpleNamespace(gr_name=given_name))
         facts, user, owner = host_facts(system_name()), user_of.__wrapped__(1), owner_name.__wrapped__(1, 1)
-    assert (user, owner) == (os_text(name), f"{user}:{user}")
+    assert (user, owner) == (shown_as(name), f"{user}:{user}")
     assert_sendable(facts)
 
 

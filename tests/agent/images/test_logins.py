@@ -51,10 +51,12 @@ def test_login_is_that_of_the_most_specific_key(config, image, key):
     assert login_for(image) == (key and Login("ci", f"for {key}"))
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_file_from_windows_is_read(config, encoding):
-    config.write_text(json.dumps(AUTHS, indent=2), encoding, newline="\r\n")
+def test_file_from_windows_is_read_if_it_is_utf8(config):
+    config.write_text(json.dumps(AUTHS, indent=2), "utf-8-sig", newline="\r\n")
     assert login_for("a.example/app") == Login("ci", "for a.example")
+    config.write_text(json.dumps(AUTHS), "utf-16")
+    with pytest.raises(LoginUnreadable, match="not UTF-8"):
+        login_for("a.example/app")
 
 
 @pytest.mark.parametrize("text", ["{", '{"auths": {"a.example": {"auth": "x"}}}', '{"credsStore": "../x"}'])

@@ -14,7 +14,6 @@ from agent.patches.package_state import (
     Plan,
     Refresh,
     load,
-    store,
 )
 
 FIX, OTHER = Package("libssl", "1", "2", True), Package("web", "1", "2", False)
@@ -106,7 +105,9 @@ def test_failure_counts_from_the_first_in_a_row_and_knows_if_the_source_ever_wor
 
 
 def test_failure_that_0_4_stored_is_still_named(sources):
-    store(sources.folder / REFRESH_FILE, Refresh(500, 400, "apt-get update: no answer"))
+    (sources.folder / REFRESH_FILE).write_text(
+        '{"at_ms":500,"fetched_ms":400,"error":"apt-get update: no answer"}'
+    )
     state = sources.state()
     assert (state.fetched_ms, state.failed_sources[0].name) == (400, ALL_SOURCES)
     assert (state.packages, state.reason) == (None, "apt-get update: no answer")
@@ -124,16 +125,16 @@ def test_fetch_advances_only_the_times_of_sources_that_responded(sources):
         return load(sources.folder / REFRESH_FILE, Refresh)
 
     sources.fetch()
-    assert stored() == Refresh(2000, 2000, None, {"main": 2000, "security": 2000})
+    assert stored() == Refresh(2000, {"main": 2000, "security": 2000})
     sources.fetch("security")
     failed = FailedSource("security", "key expired", 3001, True)
-    assert stored() == Refresh(3001, 2000, "error", {"main": 3001, "security": 2000}, [failed], True)
+    assert stored() == Refresh(3001, {"main": 3001, "security": 2000}, [failed], True)
     assert sources.state().sources == {"main": 3001, "security": 2000}
     del sources.arrived["security"]
     sources.refresh = lambda: FetchResult("offline", False)
     sources.fetch()
     failed = FailedSource(ALL_SOURCES, "offline", 4002, True)
-    assert stored() == Refresh(4002, 2000, "offline", {"main": 3001}, [failed], True)
+    assert stored() == Refresh(4002, {"main": 3001}, [failed], True)
 
 
 def test_error_without_a_source_lasts_until_any_list_arrives(sources):

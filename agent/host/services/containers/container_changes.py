@@ -16,6 +16,7 @@ from agent.host.services.containers.container_state import container_health
 from agent.host.services.containers.container_units import running_engines
 from agent.host.services.containers.docker_api import DockerApi
 from discovery.errors import Refused, Unreachable
+from discovery.time_units import HOUR_S, MINUTE_S
 
 logger = logging.getLogger(__name__)
 
@@ -23,7 +24,7 @@ TIMEOUT_S = 3.0
 REREAD_S = 900.0
 """Interval at which a change is assumed. The list omits some settings, such as the restart policy."""
 _AGE = re.compile(r"(?:Up|Exited \(-?\d+\)) (?:About an?|(\d+)) (second|minute|hour|day|week|month|year)s?")
-_UNIT_S = {"second": 1, "minute": 60}
+_UNIT_S = {"second": 1, "minute": MINUTE_S}
 
 
 class _Summary(msgspec.Struct, rename="pascal"):
@@ -92,7 +93,7 @@ def _minimum_age_s(age: re.Match[str] | None) -> float:
     if age is None:
         return 0
     count, unit = age.groups()
-    return int(count or 1) * _UNIT_S[unit] if unit in _UNIT_S else 3600
+    return int(count or 1) * _UNIT_S[unit] if unit in _UNIT_S else HOUR_S
 
 
 async def _inspected_state(engine: DockerApi, container_id: str) -> str:

@@ -13,6 +13,7 @@ from agent.core.lists.daemons import PAUSED_REASON
 from agent.host.services.service import HealthCheck, State, signal_text
 from agent.process.host_time import host_time_ms
 from agent.process.masking import Source, mask, mask_last_line
+from discovery.text import clean
 
 CLEAN_EXIT_STATUSES = frozenset({0, 143})
 """Exit statuses that are not failures: success, and termination by SIGTERM."""
@@ -77,7 +78,7 @@ def container_health(state: Mapping[str, object]) -> Condition | None:
     if not detail and status:
         detail = f"exit status {status}, no output"
     reason = ": ".join(filter(None, ["its health check fails", detail]))
-    return DaemonHealth.UNHEALTHY, "".join(filter(str.isprintable, reason))[:REASON_CHARS]
+    return DaemonHealth.UNHEALTHY, clean(reason)[:REASON_CHARS]
 
 
 def read_health_check(state: Mapping[str, object]) -> HealthCheck | None:

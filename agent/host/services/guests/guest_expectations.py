@@ -18,6 +18,7 @@ from agent.host.services.expectations import (
 )
 from agent.host.services.guests.guest import Guest, Stop, StopCause
 from agent.host.services.service import VERB_STATES, Service
+from discovery.time_units import HOUR_S
 
 SETTLE_S = 8.0
 """Time for which an unexplained stop may be part of a reboot or deletion, or the hypervisor may still log its cause."""
@@ -222,7 +223,7 @@ class ExpectedGuests:
         if guest.id in self.commands:
             return replace(row, state=VERB_STATES[self.commands[guest.id]])
         if guest.busy:
-            if self._busy_s(guest, now) < LASTING_LOCK_HOURS * 3600:
+            if self._busy_s(guest, now) < LASTING_LOCK_HOURS * HOUR_S:
                 return replace(row, reason=f"busy: {guest.busy}")
             note = (
                 f"locked for over {LASTING_LOCK_HOURS} hours ({guest.busy}), so a crash would raise no alert"

@@ -37,7 +37,7 @@ def read_tail(path: str | Path, max_bytes: int = FILE_MAX_BYTES) -> str:
     """Returns the last `max_bytes` of a text file, without a byte order mark."""
     with open(path, "rb") as file:  # noqa: PTH123
         file.seek(max(0, os.fstat(file.fileno()).st_size - max_bytes))
-        return file.read(max_bytes).decode(errors="backslashreplace").removeprefix("\ufeff")
+        return file.read(max_bytes).decode("utf-8-sig", "backslashreplace")
 
 
 class ParsedFiles(Generic[T]):

@@ -11,6 +11,7 @@ import msgspec
 from msgspec.structs import replace
 
 from agent.host.services.timer_jobs import EARLY_MS, TimerJob
+from discovery.time_units import DAY_MS, HOUR_MS
 
 FAILED_RUNS = "failed timer runs"
 """Key of the history in the agent's journal."""
@@ -18,7 +19,7 @@ RETRY_MS = 300_000
 """A job's first failure doesn't alert at once if the next run is scheduled within this time."""
 RETRY_WAIT_MS = RETRY_MS + 60_000
 """Longest delay of an alert while a failed job awaits its next run. systemd may start a timer a minute late."""
-REPEATED_MS = 3_600_000
+REPEATED_MS = HOUR_MS
 """A second failure within this time alerts, even if runs have succeeded in between."""
 SHOWN_MS = 80_000
 """Minimum time for which a repeatedly failing job is shown as failed, even if a later run succeeds.
@@ -27,7 +28,7 @@ Exceeds the `for` duration of the alert rule `service failed`, so that the alert
 """
 SHOWN_AFTER_DETECTION_MS = 30_000
 """Minimum time for which a repeated failure is shown after its detection, so that alert polling picks it up."""
-RETENTION_MS = 86_400_000
+RETENTION_MS = DAY_MS
 """Retention of a failure after a later run has succeeded or the timer was stopped."""
 NOT_STARTED = "not started at "
 

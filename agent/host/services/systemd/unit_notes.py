@@ -12,6 +12,7 @@ import re
 from agent.host.services.systemd.systemd_dbus import SystemdConnection, UnitRow
 from agent.host.services.systemd.unit_details import REPEATING, has_unmet_condition
 from discovery.errors import Refused
+from discovery.time_units import HOUR_MS, MINUTE_MS
 
 logger = logging.getLogger(__name__)
 
@@ -19,17 +20,15 @@ RELOAD_FAILED = "its last reload failed, so a restart may fail too"
 TIMER_STOPPED = "the timer is enabled, but won't fire until it is started"
 RUNS_MISSED = "still running, so its timer has missed a run"
 
-MINUTE_US = 60_000_000
-HOUR_US = 60 * MINUTE_US
-DAY_US = 25 * HOUR_US
-"""The longest day, at the end of daylight saving time."""
-LONG_RUN_US = 3 * MINUTE_US
+LONGEST_DAY_US = 25 * HOUR_MS * 1000
+"""The day on which daylight saving time ends."""
+LONG_RUN_US = 3 * MINUTE_MS * 1000
 """Minimum duration of a run before the job is reported as hanging, however often its timer fires."""
 CALENDAR_GAPS_US = {
-    r"\*-\*-\* \*:\*:": MINUTE_US,
-    r"\*-\*-\* \*:": HOUR_US,
-    r"\*-\*-\* ": DAY_US,
-    r"\S+ \*-\*-\* ": 7 * DAY_US,
+    r"\*-\*-\* \*:\*:": MINUTE_MS * 1000,
+    r"\*-\*-\* \*:": HOUR_MS * 1000,
+    r"\*-\*-\* ": LONGEST_DAY_US,
+    r"\S+ \*-\*-\* ": 7 * LONGEST_DAY_US,
 }
 """Maximum time between two runs of a timer, keyed by a pattern for its `OnCalendar=`; see systemd.time(7)."""
 
@@ -109,7 +108,7 @@ async def _gaps_us(manager: SystemdConnection, timer: str) -> list[int]:
     for setting, interval_us, _ in monotonic:
         if setting == "OnUnitInactiveUSec":
             # The pause between two runs says nothing about the length of a run.
-            gaps_us.append(max(interval_us, DAY_US))
+            gaps_us.append(max(interval_us, LONGEST_DAY_US))
         elif setting in REPEATING:
             gaps_us.append(interval_us)
     return [gap_us + delay_us for gap_us in gaps_us]

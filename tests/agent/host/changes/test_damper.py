@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from agent.host.changes.change import Change
-from agent.host.changes.damper import HOUR_MS, SINGLE_PER_DAY, Damper
+from agent.host.changes.damper import SINGLE_PER_DAY, Damper
+from discovery.time_units import HOUR_MS
 
 
 def test_subject_that_changes_too_often_is_listed_once_an_hour() -> None:

@@ -65,8 +65,3 @@ def test_files_that_programs_write_for_a_moment_are_left_out() -> None:
     assert all(
         map(is_tracked, ("web.conf", "passwd", "hosts", "resolv.conf", "sed.conf", "x.conf.dpkg-dist"))
     )
-
-
-def test_state_of_0_3_0_without_a_ctime_is_no_change() -> None:
-    now = FileState(1, 812, 0o100644, 0, 0, ctime_ns=7)
-    assert compare("/etc", {"a": OLD, "link": FileState(5, 9, 0o120777, 0, 0)}, {"a": now, "link": now}) == []

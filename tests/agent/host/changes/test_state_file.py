@@ -45,7 +45,7 @@ def test_every_state_is_read_back(tmp_path: Path, rng: random.Random) -> None:
         assert file.load() == state
 
 
-def test_state_that_version_0_3_wrote_later_wins_over_recent_changes(tmp_path: Path) -> None:
+def test_delta_of_another_snapshot_is_ignored(tmp_path: Path) -> None:
     file = StateFile(tmp_path / "state")
     file.save(large())
     file.save(msgspec.structs.replace(large(), kernel="6.1", seen_ms=2))

@@ -14,9 +14,10 @@ from agent.host.disks.block_devices import BlockState
 from agent.host.disks.datasets import parse_limits, split_pool
 from agent.host.disks.disk_states import DiskHistory, DiskSample, evaluate_disk, problem_text, shorten_path
 from agent.host.disks.file_systems import FileSystem
-from agent.host.disks.forecast import DAY_S, HOUR_S, Trend
+from agent.host.disks.forecast import Trend
 from agent.host.disks.space import GIB, Space
 from agent.process.system.mounts import Mount
+from discovery.time_units import DAY_S, HOUR_S
 
 BEGIN_S = 20_000 * DAY_S
 DATA = FileSystem((Mount("/data", "ext4", "/dev/sdb1"),), may_hang=False)

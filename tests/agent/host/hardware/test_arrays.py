@@ -8,7 +8,8 @@ import pytest
 
 from agent.host.hardware.arrays import read_arrays
 from agent.host.hardware.members import Member, MemberCounts
-from agent.host.hardware.readings import DAY_MS, Device
+from agent.host.hardware.readings import Device
+from discovery.time_units import DAY_MS
 
 BAR = "\n      [===>.......]  {} = 31.0% (31/100) finish=9.0min speed=9K/sec"
 

@@ -11,7 +11,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from agent.host.hardware.drive_reports import (
-    DAY_MS,
     Unreadable,
     drive_from_report,
     evaluate_drive,
@@ -19,6 +18,7 @@ from agent.host.hardware.drive_reports import (
     with_history,
 )
 from agent.host.hardware.readings import Drive
+from discovery.time_units import DAY_MS
 from tests.agent.host.hardware.fake_host import ata
 
 PASSED = {"smart_status": {"passed": True}}

@@ -52,7 +52,7 @@ def _read(path: str) -> str | None:
             chunks.append(os.read(descriptor, READ_BYTES))
     finally:
         os.close(descriptor)
-    return b"".join(chunks).decode(errors="backslashreplace").removeprefix("\ufeff")
+    return b"".join(chunks).decode("utf-8-sig", "backslashreplace")
 
 
 class _CachedFile(Generic[T]):

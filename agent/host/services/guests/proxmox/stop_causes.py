@@ -6,10 +6,11 @@ import msgspec
 
 from agent.host.services.guests.guest import REQUEST_VALID_S, Stop
 from agent.host.services.guests.proxmox.task_log import BULK, Task, TaskLog
+from discovery.time_units import HOUR_S
 
 STOP_LAG_S = 60
 """Time for which a guest may outlive its stop task. For a guest under HA, the task only queues a request."""
-TASK_MAX_S = 3600
+TASK_MAX_S = HOUR_S
 """Longest time for which an unfinished task delays an alert. Backups and migrations also hold a lock."""
 SHUTDOWN_TIMEOUTS = ("VM quit/powerdown failed", "container did not stop")
 """Errors of a task that has asked its guest to shut down, and has given up waiting."""
