@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 from discovery.errors import LocalError
+from discovery.text import clean
 
 _POSITION = re.compile(r" \(at (?:line (\d+), column \d+|end of document)\)")
 _QUOTES = re.compile("[“”„‟«»‘’‚]")
@@ -66,9 +67,9 @@ def parse_toml(text: str) -> dict[str, Any]:
         reason = str(error)[: position.start()] if position else str(error)
         line = lines[number - 1] if number <= len(lines) else ""
         hint = _syntax_hint(line) or f"{reason}; correct that line"
-        raise LocalError(f"line {number}: {_printable(hint)}") from error
+        raise LocalError(f"line {number}: {clean(hint, escape=True)[:200]}") from error
     except (ValueError, RecursionError) as error:
-        raise LocalError(f"not TOML: {_printable(str(error))}; correct it") from error
+        raise LocalError(f"not TOML: {clean(error, escape=True)[:200]}; correct it") from error
 
 
 def _syntax_hint(line: str) -> str | None:
@@ -85,7 +86,3 @@ def _syntax_hint(line: str) -> str | None:
     if _UNQUOTED_VALUE.search(line):
         return 'text without quotes; write it as "…"'
     return None
-
-
-def _printable(text: str) -> str:
-    return "".join(c if c.isprintable() else "?" for c in text)[:200]

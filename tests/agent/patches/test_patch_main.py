@@ -153,7 +153,7 @@ def test_refresh_only_fetches_and_stores_the_result(apt_host, step, tmp_path, st
     apt_host.on("update", status=status)
     step("refresh", status=status)
     assert apt_host.changes == [UPDATE]
-    assert bool(load(tmp_path / REFRESH_FILE, Refresh).error) == bool(status)
+    assert bool(load(tmp_path / REFRESH_FILE, Refresh).failed) == bool(status)
 
 
 def test_failed_source_is_named_and_stays_in_use_if_the_download_works(apt_host, step):
