@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import os
 import signal
 from collections.abc import Iterator
 from pathlib import Path
 
-import msgspec
 import psutil
 import pytest
 
@@ -20,7 +18,6 @@ from tests.fleet.harness import Fleet
 from tests.waiting import wait_until
 from tui.client.console_node import ConsoleNode
 from tui.deploy.membership import MeshMembership
-from tui.deploy.procedure import mark_own_node
 from tui.ops.scope import Scope
 
 pytestmark = pytest.mark.fleet
@@ -174,32 +171,3 @@ def test_seats_of_a_kind_have_their_own_identity_and_are_found_again(tmp_path: P
     assert len({seat.node for seat in seats}) == 3
     assert sorted(s.node for s in seats) == [s.node for s in numbered_slots(home, "alpha", "broker")]
     assert free_slot(home, "alpha", "broker").name is None, "nobody sits in the kind's own directory"
-
-
-def test_own_machine_that_deploy_of_an_earlier_version_started_becomes_a_workstation(
-    fleet: Fleet, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Then no filter of a command selects it, but its name does."""
-    monkeypatch.setenv("QD_NO_MDNS", "1"), monkeypatch.setenv("QD_BIND", "127.0.0.1")
-    mine = fleet.qd_json("spawn", "--kind", "gateway")["name"]
-    host = fleet.qd_json("spawn", "--name", "web")["name"]
-    home = Home.open(fleet.home)
-    registry = SpawnRegistry(home)
-    for entry in registry.entries():
-        registry.add(msgspec.structs.replace(entry, workstation=None))  # as in 0.2.0
-    asyncio.run(mark_own_node(home, "alpha"))
-    assert fleet.rows(mine)[mine]["workstation"] is True
-    wait_until(lambda: set(fleet.rows(mine)) == {mine, host}, "it is back")
-    assert fleet.rows(mine)[host]["workstation"] is False
-    fleet.qd("kill", mine, "--yes")
-    wait_until(lambda: len(home.running()) == 1, "it has ended")
-    again = fleet.qd_json("spawn", "--name", mine)
-    assert (again["name"], again["kind"]) == (mine, "gateway")
-    for via in (mine, host):  # either node may resolve the selectors
-        wait_until(
-            lambda via=via: set(rows := fleet.rows(via)) == {mine, host} and rows[host]["state"] == "alive",
-            f"{via} sees both nodes, and the host alive",
-        )
-    for selector, node in {"state:alive": host, mine: mine}.items():
-        done = fleet.qd("run", "--json", selector, "--", "true")
-        assert [row["node"] for row in json.loads(done.stdout)] == [node]

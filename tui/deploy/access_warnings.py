@@ -13,9 +13,9 @@ from agent.mesh.access.authority import fingerprints_of
 from agent.process.event_log import wall_ms
 from discovery.sshkey import blob_of
 from discovery.wording import some_names
-from tui.deploy.host_facts import release_of
 from tui.deploy.lost_access import AccessChange, own_key, predict_access
 from tui.deploy.mesh_survey import MeshSurvey
+from tui.deploy.old_hosts import is_too_old
 from tui.deploy.operator_commands import operators_command
 from tui.deploy.planned_host import PlannedHost
 from tui.exit_codes import FAILED, Fail
@@ -24,8 +24,6 @@ from tui.ops.scope import Scope, print_notice
 
 logger = logging.getLogger(__name__)
 
-ONLY_LISTED_KEYS = (0, 7)
-"""The first release that disables copied lines."""
 KeyOnHosts = tuple[Line, list[str]]
 
 
@@ -43,7 +41,7 @@ async def check_access(scope: Scope, mesh: str, plans: Sequence[PlannedHost], su
             plan.host.installed["operators"], survey.current, host_keys, wall_ms()
         )
         for plan in plans
-        if _changes_policy(plan)
+        if is_too_old(plan.host)
     }
     lost = _by_key({name: change.lost() for name, change in changes.items()})
     undecided = _by_key({name: change.undecided() for name, change in changes.items()})
@@ -71,7 +69,7 @@ def _print_lost_keys(
     )
     has_host_key = False
     for line, names in lost:
-        # The own key of an older host that isn't being deployed is known only by its comment, `USER@HOST`.
+        # The own key of a host that isn't being deployed is known only by its comment, `USER@HOST`.
         machine = line.comment.partition("@")[2].lower()
         is_host_key = line.key.fingerprint in host_keys or machine in host_names
         has_host_key = has_host_key or is_host_key
@@ -82,13 +80,6 @@ def _print_lost_keys(
         print_notice(
             "granting a host's key makes root on that host an admin of the mesh, which is usually not wanted"
         )
-
-
-def _changes_policy(plan: PlannedHost) -> bool:
-    installed = plan.host.installed["version"]
-    if installed is None:
-        return False
-    return release_of(installed) < ONLY_LISTED_KEYS <= release_of(plan.bundle.version)
 
 
 def _by_key(lines_by_host: Mapping[str, Iterable[Line]]) -> list[KeyOnHosts]:

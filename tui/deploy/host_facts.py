@@ -133,7 +133,7 @@ class Installed(TypedDict):
     configured: bool
     damaged: str
     libraries: str
-    """Hash of the installed third-party libraries; empty if 0.4.0 or older installed them."""
+    """Hash of the installed third-party libraries; empty if it isn't known."""
     others: list[OtherAgent]
     operators: OperatorFiles
     key_generation: int | None
@@ -148,7 +148,7 @@ class Installed(TypedDict):
 
 
 def version_number(version: str) -> str:
-    """Returns the release number in a version folder's name: `0.5.0` for `0.5.0-1a2b3c4d`."""
+    """Returns the release number in a version folder's name: `1.2.0` for `1.2.0-1a2b3c4d`."""
     return version.rpartition("-")[0]
 
 

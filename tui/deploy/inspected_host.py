@@ -134,7 +134,7 @@ class InspectedHost(ConnectedHost):
 
     @property
     def number(self) -> str | None:
-        """Returns the release number that is installed on the host, such as `0.5.0`."""
+        """Returns the release number that is installed on the host, such as `1.2.0`."""
         version = self.installed["version"]
         if version is None:
             return None

@@ -1,7 +1,6 @@
-"""Predicts which operator keys lose access when hosts are upgraded from 0.6.0 or earlier. Does no I/O.
+"""Predicts which operator keys lose access when an upgrade disables a host's copied `authorized_operators` lines.
 
-Later releases disable the `authorized_operators` lines that were copied from another machine. The prediction uses the
-same rules as the agent.
+The prediction uses the rules of the agent's migration, and does no I/O.
 """
 
 from __future__ import annotations
@@ -39,7 +38,7 @@ class AccessChange(NamedTuple):
     def undecided(self) -> list[Line]:
         """Returns the `authorized_operators` lines whose keys keep their role in the upgrade, but may lose it later.
 
-        They lose the role if it turns out that an old release copied the line from another machine.
+        They lose the role if it turns out that the line was copied from another machine.
         """
         lost = self.lost()
         return [
@@ -94,7 +93,7 @@ def predict_access(
         logger.debug("the mesh has no unexpired admin, so copied lines stay in effect")
         kept = certain = lines
     return AccessChange(
-        # Earlier versions treated the line of the host's own key like any other line.
+        # Before the upgrade, the line of the host's own key counts like any other line.
         before=accepted_keys(roster, lines, revoked, None),
         after=accepted_keys(roster, kept, revoked, own),
         at_worst=accepted_keys(roster, certain, revoked, own),

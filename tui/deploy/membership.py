@@ -7,6 +7,7 @@ import base64
 import logging
 import socket
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from functools import partial
 from typing import Literal
 
 import msgspec
@@ -24,14 +25,13 @@ from agent.mesh.admission.genesis_file import check_first_keys, trusted_first_ke
 from agent.process.home import write_private
 from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError, Refused, Unreachable
-from discovery.levels import MESH_WATCH, supports
 from discovery.member import Addr, addr_text
 from tui.client.all_nodes import list_all_nodes, resolve_missing
 from tui.client.any_host import HostsUnreachable, attach_any
 from tui.client.client import Client
 from tui.client.connect import attach_entry
 from tui.client.mesh_agent import reaches_a_host
-from tui.client.nearby_agents import attach_nearby, forget_host, hosts_of
+from tui.client.nearby_agents import attach_nearby, forget_host
 from tui.client.openssh import with_absolute_path
 from tui.deploy.host_facts import NodeRow
 from tui.deploy.inspected_host import InspectedHost
@@ -142,7 +142,7 @@ class MeshMembership:
         The hosts come from the locally stored list, from this deployment, and from `survey`. A host being deployed
         replaces a stored host with the same id or name.
         """
-        hosts = [*hosts_of(self._scope.home, self.mesh), *self._running.values()]
+        hosts = [*self.stored_hosts(), *self._running.values()]
         by_id = {host.id: host for host in hosts}
         for host in self._survey.current_hosts:
             by_id.setdefault(host.id, host)
@@ -160,10 +160,15 @@ class MeshMembership:
             if host.node is not None and host.lacks_genesis:
                 logger.debug("%s: avoided, because it can't admit hosts without a genesis", host.name)
                 self._avoided.add(host.node)
+        attach = partial(self._attach, for_upgrade=True)
         client = await self.find()
         if client is None:
+            if isinstance(self.failure, Refused) and self.failure.code == "old_build":
+                async with await attach(self._hosts()) as old_client:
+                    self._survey = await survey_mesh(old_client, self._hosts(), attach)
+                self._avoided |= self._survey.outdated
             return self._survey
-        self._survey = await survey_mesh(client, self._hosts(), self._attach)
+        self._survey = await survey_mesh(client, self._hosts(), attach)
         self._avoided |= self._survey.outdated
         if client.id in self._avoided:
             logger.debug("mesh %s: %s is outdated, so another host has to respond", self.mesh, client.name)
@@ -341,8 +346,9 @@ class MeshMembership:
     def _others(self, node: KnownHost) -> list[KnownHost]:
         return [host for host in self._hosts() if host.name != node.name]
 
-    async def _attach(self, hosts: Sequence[KnownHost]) -> Client:
-        return await attach_any(self._scope.home, hosts, self._scope.operator_key, has_partial_view=True)
+    async def _attach(self, hosts: Sequence[KnownHost], *, for_upgrade: bool = False) -> Client:
+        home, key = self._scope.home, self._scope.operator_key
+        return await attach_any(home, hosts, key, has_partial_view=True, for_upgrade=for_upgrade)
 
     async def _any_reachable(self, hosts: Sequence[KnownHost]) -> bool:
         try:
@@ -355,7 +361,7 @@ class MeshMembership:
     async def introduce_meshes(self) -> None:
         """Sends each mesh known on the operator's machine the host addresses of the other meshes, so they can connect."""
         home = self._scope.home
-        hosts_by_mesh = {mesh: hosts_of(home, mesh) for mesh in home.meshes()}
+        hosts_by_mesh = {mesh: KnownHosts(home).of(mesh) for mesh in home.meshes()}
         known = {mesh: hosts for mesh, hosts in hosts_by_mesh.items() if hosts}
         if self.mesh not in known or len(known) < 2:
             return
@@ -461,8 +467,6 @@ class MeshMembership:
                 if error.code == "unknown":
                     return ""  # The mesh has already forgotten the node.
                 reason = error.sentence
-                if error.code == "unknown_method":
-                    return reason  # The agent is too old, so retrying can't help.
             except QuarterdeckError as error:
                 reason = str(error)
             if loop.time() > deadline:
@@ -502,14 +506,7 @@ class MeshMembership:
 
     async def _forget_mesh(self, name: str) -> None:
         client = await self.client()
-        live_hosts = [row for row in await client.nodes(self.mesh) if row.is_host and row.is_up]
-        if supports(client.hello, MESH_WATCH):
-            target = client.id
-        else:
-            target = next((row.id for row in live_hosts if supports(row.data, MESH_WATCH)), "")
-        if not target:
-            return  # Versions before 0.6.0 watch no mesh.
-        result = await self._act(client, "forget_mesh", target, {"name": name})
+        result = await self._act(client, "forget_mesh", client.id, {"name": name})
         if result["result"] not in SUCCESS_RESULTS:
             raise Refused(str(result["code"]), _failure_reason(result))
 
@@ -622,7 +619,7 @@ async def _greet(client: Client, key: Literal["addrs", "backbone"], hosts: Itera
     """Asks the client's mesh to contact `hosts`. `key` is `addrs` for hosts of that mesh, `backbone` for other meshes."""
     request = GreetRequest()
     request[key] = (await _numeric_addrs(hosts))[:SEEDS_MAX]
-    # 0.3.0 has no such method, and only admins may call it.
+    # Only admins may call it.
     with log_and_ignore(logger, "sending peer addresses", Refused):
         await client.call(GREET, request)
 

@@ -15,8 +15,8 @@ from agent.core.lists.listing import Query
 from agent.core.lists.nodes import ListedNode
 from agent.core.lists.operators import OPERATORS
 from discovery.errors import QuarterdeckError, Refused
-from discovery.levels import LOCK_OUTS, supports
 from discovery.rpc import Empty
+from discovery.versions import is_too_old
 from tui.client.all_nodes import list_all_nodes
 from tui.client.client import Client
 from tui.deploy.inspected_host import InspectedHost
@@ -108,10 +108,6 @@ async def survey_mesh(first: Client, known: Sequence[KnownHost], attach: Attach)
                 listed = KnownHost(mesh=client.mesh, name=row.name, id="")
                 hosts.setdefault(row.id, update_from_row(listed, row))
 
-            # Older agents don't report which nodes were locked out as stolen, so prefer an upgraded peer.
-            upgraded = [hosts[row.id] for row in rows if _reports_lock_outs(row)]
-            if upgraded and not supports(client.hello, LOCK_OUTS):
-                client = await _attach_or_keep(client, upgraded, attach, stack)
             partitions.append(await _read_partition(client, rows))
             clients.append(client)
 
@@ -149,21 +145,6 @@ def _outdated_nodes(partitions: Sequence[Partition], current: Partition) -> froz
     return frozenset(outdated)
 
 
-def _reports_lock_outs(row: ListedNode) -> bool:
-    return row.is_host and row.is_up and supports(row.data, LOCK_OUTS)
-
-
-async def _attach_or_keep(
-    client: Client, hosts: Sequence[KnownHost], attach: Attach, stack: AsyncExitStack
-) -> Client:
-    """Returns a connection to one of `hosts`, or `client` if none of them responds."""
-    try:
-        return await stack.enter_async_context(await attach(hosts))
-    except QuarterdeckError as error:
-        logger.debug("%s can't report lock-outs, and no upgraded host responds: %s", client.name, error)
-        return client
-
-
 async def _read_partition(client: Client, rows: Sequence[ListedNode]) -> Partition:
     listing = await client.fetch(OPERATORS, Query(mesh=client.mesh, all=True))
     keys = await client.ask(KEYS, Empty())
@@ -175,6 +156,7 @@ async def _read_partition(client: Client, rows: Sequence[ListedNode]) -> Partiti
         keys=listing.typed_rows(),
         own_keys=listing.more.get("own_keys", {}),
         stolen=listing.more.get("stolen", ()),
+        too_old={row.id for row in rows if row.is_host and row.is_up and is_too_old(row.data)},
     )
 
 

@@ -10,9 +10,7 @@ from dataclasses import replace
 from agent.mesh.admission.genesis_file import load_genesis
 from agent.process.home import Home
 from discovery.error_log import log_and_ignore
-from discovery.errors import QuarterdeckError, Refused
-from discovery.levels import READ_ONLY_HOSTS, supports, too_old
-from tui.deploy.host_facts import release_of
+from discovery.errors import QuarterdeckError
 from tui.deploy.membership import MeshMembership, running_daemons
 from tui.deploy.planned_host import PlannedHost
 from tui.deploy.ssh_login import HostError
@@ -20,25 +18,19 @@ from tui.deploy.unwatched_forecast import ALWAYS_UNWATCHED, MAYBE_UNWATCHED, ado
 
 logger = logging.getLogger(__name__)
 
-FIRST_RELEASE = (0, 7)
-"""The first release with read-only hosts."""
 DRAIN_TIMEOUT_MS = 300_000
 
 
 async def plan_modes(
     home: Home, plans: Sequence[PlannedHost], membership: MeshMembership
 ) -> list[PlannedHost]:
-    """Completes the plans of hosts that change their mode, and omits the hosts that can't have the planned mode.
-
-    Raises Refused `old_build` if a host would become read-only while another live host runs an older version.
-    """
+    """Completes the plans of hosts that change their mode, and omits the hosts that can't have the planned mode."""
     completed = []
     for plan in plans:
         obstacle = _mode_obstacle(plan)
         if obstacle:
             plan.host.task.fail(obstacle)
         elif plan.changes_mode and plan.is_read_only:
-            await _require_current_hosts(plan, membership)
             completed.append(await _with_forecast(plan, plans, membership))
         elif plan.changes_mode:
             completed.append(replace(plan, genesis=load_genesis(home, membership.mesh)))
@@ -53,21 +45,7 @@ def _mode_obstacle(plan: PlannedHost) -> str:
     if plan.is_read_only and host.place.user:
         fix = host.sudo_obstacle or "undeploy any per-user agent, and deploy without --user-service"
         return f"a read-only agent has to be a system service; {fix}"
-    needs_support = plan.is_read_only or plan.changes_mode
-    if needs_support and release_of(plan.bundle.version) < FIRST_RELEASE:
-        return (
-            f"version {plan.bundle.number} has no read-only mode; to go back to that version, first deploy the "
-            "current one with --no-read-only"
-        )
     return host.installed["conversion_obstacle"] if plan.changes_mode else ""
-
-
-async def _require_current_hosts(plan: PlannedHost, membership: MeshMembership) -> None:
-    # The host itself is upgraded before its mode changes.
-    others = [row for row in await membership.rows() if row.is_host and row.id != plan.host.node]
-    older = [row.name for row in others if row.is_up and not supports(row.data, READ_ONLY_HOSTS)]
-    if older:
-        raise Refused("old_build", f"deploy: {too_old(*older, to='work with read-only hosts')}")
 
 
 async def _with_forecast(

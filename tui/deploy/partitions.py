@@ -34,6 +34,8 @@ class Partition:
     """Fingerprint of each host's own operator key, by node id."""
     stolen: Collection[str] = ()
     """Ids of the nodes that were locked out."""
+    too_old: Collection[str] = ()
+    """Ids of the running hosts that can't run beside this version."""
     rotations: Mapping[str, str | None] = field(default_factory=dict)
     """Fingerprint of the signer of each key rotation, by op id. Read only if the mesh has several partitions."""
 

@@ -11,9 +11,6 @@ import logging
 from collections.abc import Awaitable, Collection, Mapping, Sequence
 from typing import NamedTuple
 
-import psutil
-
-from agent.process.home import Home
 from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError
 from tui.client.client import Client
@@ -25,16 +22,14 @@ from tui.deploy.membership import UP, MeshMembership, running_daemons
 from tui.deploy.mesh_survey import MeshSurvey
 from tui.deploy.mode_change import drained_for_conversion
 from tui.deploy.node_settings import forget_former, obstacle
+from tui.deploy.old_hosts import is_too_old
 from tui.deploy.planned_host import PlannedHost
 from tui.deploy.ssh_login import HostError
 from tui.exit_codes import USAGE, Fail
 from tui.keys.known_hosts import KnownHosts
-from tui.ops.scope import Scope, print_notice
+from tui.ops.scope import Scope
 
 logger = logging.getLogger(__name__)
-
-STOP_TIMEOUT_S = 60.0
-"""Maximum wait for a local agent and its programs to stop."""
 
 
 class RunningHost(NamedTuple):
@@ -88,10 +83,42 @@ def preview(plan: PlannedHost) -> None:
 async def install(
     scope: Scope, plans: Sequence[PlannedHost], membership: MeshMembership
 ) -> list[RunningHost]:
+    """Installs the planned versions and applies the tags. Returns the successful hosts, in the order of the plans."""
+    old = [plan for plan in plans if is_too_old(plan.host)]
+    others = [plan for plan in plans if not is_too_old(plan.host)]
+    running = await _upgrade_together(old, membership)
+    failed = [plan.host.name for plan in old if plan.host.task.status]
+    if failed:
+        upgraded = {each.plan.host for each in running}
+        for plan in plans:
+            if not plan.host.task.status and plan.host not in upgraded:
+                _skip(plan.host, failed[0])
+    elif others:
+        running += await _install_one_by_one(others, membership)
+    running.sort(key=lambda each: plans.index(each.plan))
+    return await gather_successful(
+        each.task.guarded(_change_tags(scope, each, membership)) for each in running
+    )
+
+
+async def _upgrade_together(plans: Sequence[PlannedHost], membership: MeshMembership) -> list[RunningHost]:
+    """Upgrades all hosts at the same time, or none if one didn't get the new files. Returns the successful hosts."""
+    prepared = await gather_successful(plan.host.task.guarded(_prepare(plan, membership)) for plan in plans)
+    if len(prepared) < len(plans):
+        return []
+    return await gather_successful(plan.host.task.guarded(_run(plan, membership)) for plan in plans)
+
+
+def _skip(host: InspectedHost, failed: str) -> None:
+    still_runs = "" if host.is_new else f"; version {host.number} still runs"
+    host.task.step = "start" if host.is_new else "upgrade"
+    host.task.fail(f"not tried, because {failed} failed{still_runs}")
+
+
+async def _install_one_by_one(plans: Sequence[PlannedHost], membership: MeshMembership) -> list[RunningHost]:
     """Starts all new nodes concurrently, and upgrades existing nodes one at a time. Returns the successful hosts."""
     new = [plan for plan in plans if plan.host.is_new]
     existing = [plan for plan in plans if not plan.host.is_new]
-    await mark_own_node(scope.home, membership.mesh)
     await membership.prepare(has_members=any(plan.host.installed["meshes"] for plan in plans))
     logger.debug("deploying %d new and %d existing nodes", len(new), len(existing))
     client = await membership.find()
@@ -102,19 +129,6 @@ async def install(
         # Fetch the keys before an upgrade restarts that node. An error is raised again when each host joins.
         with log_and_ignore(logger, "fetching the mesh's keys", QuarterdeckError):
             await membership.admission()
-    running = await _start_and_upgrade(plans, new, existing, membership)
-    return await gather_successful(
-        each.task.guarded(_change_tags(scope, each, membership)) for each in running
-    )
-
-
-async def _start_and_upgrade(
-    plans: Sequence[PlannedHost],
-    new: Sequence[PlannedHost],
-    existing: Sequence[PlannedHost],
-    membership: MeshMembership,
-) -> list[RunningHost]:
-    """Prepares all hosts, starts `new` and upgrades `existing`. Returns the successful hosts in plan order."""
     preparations = {
         plan.host: asyncio.create_task(plan.host.task.guarded(_prepare(plan, membership))) for plan in plans
     }
@@ -128,7 +142,7 @@ async def _start_and_upgrade(
     finally:
         for task in preparations.values():
             task.cancel()
-    return sorted(started + upgraded, key=lambda each: plans.index(each.plan))
+    return started + upgraded
 
 
 async def _prepare(plan: PlannedHost, membership: MeshMembership) -> Prepared:
@@ -209,8 +223,7 @@ async def _rolling_upgrade(
     for host, prepared in hosts.items():
         stage = await prepared
         if isinstance(stage, PlannedHost) and first_failed:
-            host.task.step = "upgrade"
-            host.task.fail(f"not tried, because {first_failed} failed; version {host.number} still runs")
+            _skip(host, first_failed)
         elif isinstance(stage, PlannedHost):
             stage = await host.task.guarded(_run(stage, membership))
         if isinstance(stage, RunningHost):
@@ -235,8 +248,7 @@ async def _run(plan: PlannedHost, membership: MeshMembership) -> RunningHost:
         row = await plan.run()
         task.row |= {"version": number, "build": row["build"]}
         if plan.key_source:
-            # The upgrade comes first: an older agent, as after a rollback, would give the new key to anybody who
-            # still has one of its invitations.
+            # The upgrade comes first, because an agent of another version gets no new key.
             await _join_again(plan, membership, "its mesh key is outdated")
         is_limited = row.get("max_role") not in (None, "admin")
         # A read-only node, or one with a restricted max_role, runs no daemons, so none are expected back.
@@ -314,23 +326,3 @@ async def tag_node(
     if result["result"] != "done":
         raise QuarterdeckError(str(result["reason"] or result["result"]))
     KnownHosts(scope.home).retag(node, add, remove)
-
-
-async def mark_own_node(home: Home, mesh: str) -> None:
-    """Migrates the gateway node that `qd deploy` 0.2.0 started on the operator's machine: restarts it as a workstation."""
-    from agent.process.home.spawn import SpawnRegistry
-    from tui.client.spawner import slot_in_home, start, wait_until_ready
-
-    for entry in SpawnRegistry(home).entries():
-        if (entry.mesh, entry.kind, entry.workstation) != (mesh, "gateway", None):
-            continue
-        slot = slot_in_home(home, entry.mesh, entry.kind, entry.id)
-        if slot is None or slot.name is not None:  # A named node wasn't started by `qd deploy`.
-            continue
-        process = psutil.Process(entry.pid)
-        process.terminate()
-        await asyncio.to_thread(process.wait, STOP_TIMEOUT_S)
-        found = await wait_until_ready(start(home, mesh, "gateway", slot=slot, workstation=True))
-        print_notice(
-            f"{found['name']}: is now marked as your own machine; filters and specs exclude it unless they name it"
-        )

@@ -25,8 +25,8 @@ from agent.mesh.admission.genesis_file import first_operators
 from agent.mesh.admission.keyring import Ring, StoredRing, format_key_file, pack_ring, parse_key_file
 from agent.process.home import Home, read_identity
 from discovery.errors import Refused
-from discovery.levels import MESH_WATCH
 from discovery.rpc import Declaration
+from discovery.versions import LEVEL
 from tests.tui.deploy.fake_host import OLD, FakeHost, OrderFailed, archive
 from tests.virtual_clock import InlineLoop
 from tui.cli.commands.setup.deploy import deploy
@@ -40,6 +40,7 @@ from tui.keys.known_hosts import KnownHost
 from tui.ops.scope import Scope
 
 PYTHON = "3.13.1-cccc"
+TOO_OLD = "0.6.0-ffff"
 
 
 @dataclass
@@ -274,16 +275,19 @@ class FakeFleet:
         yield FakeSsh(self, host)
 
     async def _attach(
-        self, home: Home, known: Sequence[KnownHost], *_: object, **options: object
+        self, home: Home, known: Sequence[KnownHost], *_: object, for_upgrade: bool = False, **options: object
     ) -> FakeClient:
         """Connects to the last of the known hosts that runs."""
         if self.attach_error is not None:
             raise self.attach_error
         ids = {each.id for each in known}
         running = [host for host in reversed(self.hosts.values()) if host.agent and host.id in ids]
-        for host in running:
-            if host.name not in self.refusing:
+        accepting = [host for host in running if host.name not in self.refusing]
+        for host in accepting:
+            if for_upgrade or self.version == TOO_OLD or host.agent.version != TOO_OLD:
                 return FakeClient(self, host)
+        if accepting:
+            raise Refused("old_build", "too old")
         if running:
             raise Refused("login", "unknown key")
         raise HostsUnreachable("no host answers")
@@ -325,7 +329,8 @@ class FakeFleet:
     def row(self, host: FakeHost) -> dict[str, Any]:
         """Returns a running host as the mesh lists it."""
         defaults = {"away": False, "host": host.name, "cordoned": False, "maintenance": "active"}
-        return {**defaults, "level": MESH_WATCH, "daemons": {"running": 2}, **host.row()}
+        level = 6 if host.agent.version == TOO_OLD else LEVEL
+        return {**defaults, "level": level, "daemons": {"running": 2}, **host.row()}
 
     def run(self, work: Coroutine[Any, Any, Any]) -> Any:
         with asyncio.Runner(loop_factory=InlineLoop) as runner:

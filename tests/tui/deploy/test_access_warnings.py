@@ -11,12 +11,11 @@ import pytest
 from agent.process.home import Home
 from agent.process.home.own_keys import key_fingerprint, public_file
 from discovery.identity import Identity
-from tests.tui.deploy.fake_fleet import FakeFleet, results
-from tests.tui.deploy.fake_host import NEW, OLD
+from tests.tui.deploy.fake_fleet import TOO_OLD, FakeFleet, results
+from tests.tui.deploy.fake_host import NEW
 from tui.exit_codes import Fail
 
 ALL = "web-1 web-2 web-3"
-STRICT = "0.7.0-cccc"
 HEADER = "# Operators of mesh lab, as listed by the node that sent the invitation."
 ADMIN = 'environment="QD_ROLE=admin"'
 GUEST = f'environment="QD_ROLE=operate",from="192.0.2.0/24" {Identity.generate().pub_openssh("ops2")}'
@@ -43,7 +42,8 @@ def grant(fleet: FakeFleet, line: str) -> None:
 def fleet(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> FakeFleet:
     """Three hosts with the files that 0.6.0 leaves: web-1 has invited the others, after a person added a guest there."""
     fleet = FakeFleet(tmp_path, monkeypatch)
-    fleet.start(ALL, STRICT)
+    fleet.version = TOO_OLD
+    fleet.start(ALL, NEW)
     inherited = [HEADER, admin_line(fleet.home), admin_line(home_of(fleet, "web-1")), GUEST]
     home_of(fleet, "web-1").operators_file.write_text("\n".join(inherited))
     for name in ("web-2", "web-3"):
@@ -70,19 +70,19 @@ def test_each_key_is_named_once_with_its_hosts_and_never_granted(
 
 
 def test_key_of_a_host_that_is_not_being_deployed_is_recognized(fleet: FakeFleet) -> None:
+    for name in ("web-1", "web-3"):
+        fleet.hosts[name].stop_agent()
     fleet.deploy("web-2 --dry-run")
     assert "root@web-1 (a host's key) loses the role admin on web-2\n" in fleet.stderr
 
 
-@pytest.mark.parametrize("case", ["granted", "no admin", "older target", "upgraded"])
+@pytest.mark.parametrize("case", ["granted", "no admin", "upgraded"])
 def test_nothing_is_said_if_nothing_is_lost(fleet: FakeFleet, case: str) -> None:
     if case == "granted":
         grant(fleet, GUEST)
         grant(fleet, admin_line(home_of(fleet, "web-1")))
     elif case == "no admin":
         grant(fleet, f'expiry-time="20200101Z",{admin_line(fleet.home)}')
-    elif case == "older target":
-        fleet.version = NEW
     else:
         fleet.deploy(ALL)
     fleet.deploy(f"{ALL} --dry-run")
@@ -91,13 +91,15 @@ def test_nothing_is_said_if_nothing_is_lost(fleet: FakeFleet, case: str) -> None
 
 def test_own_key_loses_the_role_that_the_mesh_does_not_give_it(fleet: FakeFleet) -> None:
     grant(fleet, public_key(home_of(fleet, "web-3")))
-    fleet.deploy("web-3 --dry-run")
+    fleet.deploy(f"{ALL} --dry-run")
     assert "root@web-3 (a host's key) loses the role admin on web-3\n" in fleet.stderr
 
 
 def test_undecided_key_stays_for_now(fleet: FakeFleet) -> None:
     home = home_of(fleet, "web-2")
     home.operators_file.write_text("\n".join([admin_line(home), HEADER, GUEST]))
+    for name in ("web-1", "web-3"):
+        fleet.hosts[name].stop_agent()
     assert results(fleet.deploy("web-2")) == ["done"]
     assert "ops2 may have been copied to web-2; it keeps the role operate there for now" in fleet.stderr
     assert "loses" not in fleet.stderr
@@ -108,19 +110,20 @@ def test_deploy_stops_until_its_signer_is_granted(fleet: FakeFleet, is_undecided
     signer = home_of(fleet, "web-1")
     if is_undecided:
         home_of(fleet, "web-2").operators_file.write_text("\n".join([HEADER, admin_line(signer)]))
-    line = f"web-2 --yes --operator-key {signer.operator_key_file}"
+    line = f"{ALL} --yes --operator-key {signer.operator_key_file}"
     with pytest.raises(
         Fail, match=r"your own key, root@web-1, would lose access to web-2.*qd operators grant"
     ):
         fleet.deploy(line)
-    assert fleet.running_versions() == [OLD] * 3
+    assert fleet.running_versions() == [TOO_OLD] * 3
     assert fleet.events_of("put") == []
 
     grant(fleet, admin_line(signer))
-    assert results(fleet.deploy(line)) == ["done"]
+    assert results(fleet.deploy(line)) == ["done"] * 3
 
 
 def test_granted_key_of_a_reinstalled_host_is_named(fleet: FakeFleet) -> None:
+    fleet.deploy(ALL)
     host = fleet.hosts["web-1"]
     fingerprint = str(key_fingerprint(home_of(fleet, "web-1").operator_key_file))
     grant(fleet, admin_line(home_of(fleet, "web-1")))

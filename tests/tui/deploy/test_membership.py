@@ -23,7 +23,6 @@ from agent.core.ops.operator_lines import portable_line
 from agent.mesh.admission.bootstrap import read_seeds
 from agent.process.home import Home, hanging
 from discovery.errors import LocalError, Refused, Unreachable
-from discovery.levels import MESH_WATCH
 from tests.tui.deploy.fake_fleet import do_nothing
 from tests.tui.deploy.fake_host import write
 from tests.tui.deploy.test_console_keys import KEY
@@ -347,7 +346,7 @@ def test_isolated_node_counts_only_if_no_other_host_responds(
     assert lab.run(lab.mesh.wait_until_seen(host(1))) == is_seen
     if not is_seen:
         assert lab.agent.greetings == [{"addrs": [addr(2)]}] and lab.attach.return_value.closed
-        lab.attach.assert_awaited_with(lab.home, [host(2)], "key", has_partial_view=True)
+        lab.attach.assert_awaited_with(lab.home, [host(2)], "key", has_partial_view=True, for_upgrade=False)
 
 
 def test_introduction_names_every_other_mesh_within_the_limit(lab: Lab) -> None:
@@ -406,22 +405,16 @@ def test_mesh_ends_only_with_its_last_host(lab: Lab, rows: list[Any], stays: boo
     assert lab.run(lab.mesh.forget("2")) == ("no node of lab responds" if stays else "")
 
 
-def test_watch_is_ended_by_a_live_host_that_supports_it(lab: Lab) -> None:
+def test_watch_is_ended_in_each_mesh_with_a_host(lab: Lab) -> None:
     lab.entries = [
         SimpleNamespace(mesh="other", id="own", kind="compute"),
         SimpleNamespace(mesh="viewed", kind="console"),
     ]
     lab.mock("attach_entry", lab.agent)
     lab.mock("reaches_a_host", True)
-    lab.agent.rows = [
-        row(1),
-        row(2, "dead", level=MESH_WATCH),
-        row(3, kind="console", level=MESH_WATCH),
-        row(4, level=MESH_WATCH),
-    ]
     lab.agent.act.return_value = result("refused", "no")
     assert lab.run(lab.mesh.end_watches()) == {"other": "no"}
-    lab.agent.act.assert_awaited_once_with("forget_mesh", "4", {"name": "lab"})
+    lab.agent.act.assert_awaited_once_with("forget_mesh", lab.agent.id, {"name": "lab"})
     assert lab.agent.closed
 
 

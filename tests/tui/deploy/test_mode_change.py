@@ -10,9 +10,8 @@ from unittest.mock import AsyncMock
 import pytest
 
 from agent.process.system.folder_owner import Account
-from discovery.errors import Refused
 from tests.tui.deploy.fake_fleet import FakeFleet, results
-from tests.tui.deploy.fake_host import OLD, OrderFailed, write
+from tests.tui.deploy.fake_host import OrderFailed, write
 from tui.deploy import mode_change
 from tui.deploy.agent_service import READ_ONLY_DROP_IN
 from tui.deploy.ssh_login import HostError
@@ -25,8 +24,6 @@ NEXT = "0.8.0-eeee"
 def fleet(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> FakeFleet:
     fleet = FakeFleet(tmp_path, monkeypatch)
     fleet.version = CURRENT
-    for host in fleet.hosts.values():
-        host.row_changes[CURRENT] = {"level": 7}
     monkeypatch.setattr(mode_change, "forecast_gaps", AsyncMock(return_value=["3 docker containers"]))
     monkeypatch.setattr(mode_change, "adopted_only_on", AsyncMock(return_value=["shop"]))
     return fleet
@@ -109,7 +106,7 @@ def test_conversion_names_the_gaps_and_drains_first(fleet: FakeFleet) -> None:
 
 def test_conversion_leaves_an_operators_drain(fleet: FakeFleet) -> None:
     fleet.start("web-1 web-2", CURRENT)
-    fleet.hosts["web-1"].row_changes[CURRENT]["state"] = "draining"
+    fleet.hosts["web-1"].row_changes[CURRENT] = {"state": "draining"}
     fleet.start("web-1 --read-only")
     assert fleet.operations == []
 
@@ -130,22 +127,6 @@ def test_failed_return_to_root_stays_read_only(fleet: FakeFleet) -> None:
     fleet.hosts["web-1"].failures["reclaim_home"] = "disk error"
     assert "disk error; the agent stays read-only" in fleet.deploy("web-1 --no-read-only")[0]["reason"]
     assert is_read_only(fleet)
-
-
-def test_older_live_host_refuses_the_mode(fleet: FakeFleet) -> None:
-    fleet.version = OLD
-    fleet.start("web-2", CURRENT)
-
-    with pytest.raises(Refused, match="web-2 runs an older version") as refusal:
-        fleet.deploy("web-1 --read-only")
-
-    assert refusal.value.code == "old_build"
-    assert not fleet.hosts["web-1"].code.exists()
-
-
-def test_version_without_the_mode_is_not_installed(fleet: FakeFleet) -> None:
-    fleet.start("web-1 --read-only", OLD)
-    assert "has no read-only mode" in fleet.deploy("web-1")[0]["reason"]
 
 
 def test_user_service_cannot_be_read_only(fleet: FakeFleet) -> None:

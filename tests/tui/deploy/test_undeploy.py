@@ -98,7 +98,6 @@ def test_refused_drain_blocks_the_removal_unless_the_host_runs_nothing(fleet: Fa
     [
         ([Refused("alive", "still alive"), Unreachable("no response")], 3, False),
         ([Refused("unknown", "no such node")], 1, False),
-        ([Refused("unknown_method", "too old")], 1, True),
     ],
 )
 def test_forget_is_retried_only_where_that_can_help(
@@ -154,20 +153,14 @@ def test_last_copy_of_data_is_removed_only_with_yes(fleet: FakeFleet) -> None:
     assert "has no hosts left" in fleet.stderr and "still listed" not in fleet.stderr
 
 
-@pytest.mark.parametrize(
-    ("row", "result", "events"),
-    [({}, "done", ["web-2 forget_mesh"]), ({}, "refused", ["web-2 forget_mesh"]), ({"level": 1}, "done", [])],
-)
-def test_other_meshes_stop_watching_a_mesh_without_hosts(
-    fleet: FakeFleet, row: dict[str, int], result: str, events: list[str]
-) -> None:
+@pytest.mark.parametrize("result", ["done", "refused"])
+def test_other_meshes_stop_watching_a_mesh_without_hosts(fleet: FakeFleet, result: str) -> None:
     fleet.start("web-1")
     watcher = fleet.hosts["web-2"].deploy()
-    watcher.row_changes[OLD] = row
     fleet.isolated = {watcher.name}
     KnownHosts(fleet.home).add(KnownHost(mesh="other", name=watcher.name, id=watcher.id))
     fleet.op_results["forget_mesh"] = {"result": result}
     fleet.undeploy("web-1")
-    assert fleet.events_of("forget_mesh") == events
+    assert fleet.events_of("forget_mesh") == ["web-2 forget_mesh"]
     assert all(fields == {"name": "lab"} for _, _, fields in fleet.operations[1:])
     assert ("may still monitor lab" in fleet.stderr) == (result == "refused")

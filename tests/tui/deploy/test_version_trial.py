@@ -29,7 +29,7 @@ from tui.exit_codes import NOT_AUTHORISED, USAGE
 UPDATE = f"{OLD}: qd update web-1 --yes --timeout 25s"
 ROLLBACK = [KILL, ENABLE, RESTART]
 SEE_LOG = "`journalctl -u quarterdeck` there shows more"
-ROLLED_BACK = f"rolled back to version 0.5.0; {SEE_LOG}"
+ROLLED_BACK = f"rolled back to version 0.7.0; {SEE_LOG}"
 
 
 def self_check(version: str) -> str:
@@ -142,7 +142,7 @@ def test_upgrade_replaces_the_agent_in_place(host: FakeHost, state: str) -> None
 
 
 @pytest.mark.parametrize(
-    ("version", "is_optimized"), [("0.4.9-c", False), ("0.5.0-c", True), ("0.10.0-c", True)]
+    ("version", "is_optimized"), [("0.4.9-c", False), ("0.7.0-d", True), ("0.10.0-c", True)]
 )
 def test_versions_since_0_5_are_compiled_optimized(host: FakeHost, version: str, is_optimized: bool) -> None:
     host.put(version)
@@ -208,11 +208,11 @@ def test_upgrade_keeps_two_versions_and_their_pythons(tmp_path: Path) -> None:
     host.upload_python(OLD)
     host.deploy()
     write(host.code / "python/.uploading/file")
-    for version in (NEW, "0.7.0-c"):
+    for version in (NEW, "0.9.0-c"):
         host.upload_python(version)
         host.put(version)
         host.run(version)
-    assert host.versions == [NEW, "0.7.0-c"]
+    assert host.versions == [NEW, "0.9.0-c"]
     assert sorted(path.name for path in (host.code / "python").iterdir()) == [".uploading", *host.versions]
 
 
@@ -371,7 +371,7 @@ def test_rollback_to_a_version_that_does_not_start_says_so(host: FakeHost, was_r
     host.crashing = {OLD, NEW}
     if not was_running:
         host.stop_agent()
-    assert "rolled back to version 0.5.0, which didn't respond either;" in failure_of(host, NEW)
+    assert "rolled back to version 0.7.0, which didn't respond either;" in failure_of(host, NEW)
     assert host.current == OLD and 60 <= host.now_s < 65
 
 
@@ -383,9 +383,9 @@ def test_failed_repair_claims_no_rollback_and_waits_once(host: FakeHost) -> None
 
 
 def test_rollback_within_a_version_names_the_build(host: FakeHost) -> None:
-    host.put("0.5.0-c")
-    host.crashing = {"0.5.0-c"}
-    assert "rolled back to the previous build;" in failure_of(host, "0.5.0-c")
+    host.put("0.7.0-d")
+    host.crashing = {"0.7.0-d"}
+    assert "rolled back to the previous build;" in failure_of(host, "0.7.0-d")
 
 
 @pytest.mark.parametrize(("free_bytes", "versions"), [(2**20 - 1, [OLD]), (2**20, [OLD, NEW])])

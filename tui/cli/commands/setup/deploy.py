@@ -166,6 +166,7 @@ async def _deploy(scope: Scope, hosts: Sequence[str], settings: dict[str, Any], 
     from tui.deploy.console_keys import ConsoleKeys
     from tui.deploy.membership import MeshMembership
     from tui.deploy.mode_change import plan_modes
+    from tui.deploy.old_hosts import require_all_old_hosts
     from tui.deploy.procedure import install, preview, target_mesh, without_stolen
     from tui.deploy.python_choice import Planner
 
@@ -186,6 +187,7 @@ async def _deploy(scope: Scope, hosts: Sequence[str], settings: dict[str, Any], 
         plans = await gather_successful(each.host.task.guarded(planner.plan(each)) for each in configured)
         plans = [replace(plan, key_source=survey.key_source(plan.host)) for plan in plans]
         plans = await plan_modes(scope.home, plans, membership)
+        require_all_old_hosts(plans, survey)
         await check_access(scope, membership.mesh, plans, survey)
         if scope.options["dry_run"]:
             for plan in plans:
