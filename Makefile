@@ -25,21 +25,17 @@ unexport PYTHONDONTWRITEBYTECODE
 
 setup: $(VENV)/.ready
 
-RELEASED_LIBRARIES := --upgrade --no-deps --require-hashes --target $(VENV)/lib/released -r tests/stored/requirements.txt
-
 # requirements.txt has the exact versions and hashes; `make lock` updates it.
-$(VENV)/.ready: pyproject.toml requirements.txt tests/stored/requirements.txt Makefile
+$(VENV)/.ready: pyproject.toml requirements.txt Makefile
 ifneq ($(UV),)
 	@$(UV) venv --quiet --allow-existing --python $(PYTHON) $(VENV)
 	@$(UV) pip install --quiet --python $(BIN)/python --require-hashes -r requirements.txt
 	@$(UV) pip install --quiet --python $(BIN)/python --no-deps --no-build-isolation -e .
-	@$(UV) pip install --quiet --python $(BIN)/python $(RELEASED_LIBRARIES)
 else
 	@$(PYTHON) -c 'import ensurepip' 2>/dev/null || { echo "setup: $(PYTHON) can't make a virtual environment; on Debian: apt install python3-venv" >&2; exit 1; }
 	@$(PYTHON) -m venv $(VENV)
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile --no-deps --require-hashes -r requirements.txt
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-deps --no-build-isolation -e .
-	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile $(RELEASED_LIBRARIES)
 endif
 	@$(BIN)/python -m compileall -qq -j 0 $(VENV)/lib discovery agent tui demo_fleet.py || true
 	@$(BIN)/python -c 'from agent.node.command import write_code_archive; write_code_archive()' || true

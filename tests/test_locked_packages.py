@@ -18,9 +18,7 @@ PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["
 LOCK = (ROOT / "requirements.txt").read_text(encoding="utf-8")
 
 
-@pytest.mark.parametrize(
-    "file", ["requirements.txt", "docs/requirements.txt", "tests/stored/requirements.txt"]
-)
+@pytest.mark.parametrize("file", ["requirements.txt", "docs/requirements.txt"])
 def test_locked_packages_have_one_version_and_a_hash_and_name_no_index(file: str) -> None:
     lock = (ROOT / file).read_text(encoding="utf-8")
     blocks = re.findall(r"^[A-Za-z].*(?:\n .*)*", lock, re.MULTILINE)

@@ -236,17 +236,6 @@ def dependency_wheels(*platforms: str) -> Path:
     return made_once(folder_for("wheels", recipe), make)
 
 
-def released_library_wheels() -> Path:
-    """Returns a folder with the wheels that earlier releases need instead of those in `dependency_wheels`."""
-    requirements = ROOT / "tests/stored/requirements.txt"
-
-    def make(folder: Path) -> None:
-        pip = (agent_python() / "python/bin/python3", "-m", "pip")
-        run(*pip, "download", "--only-binary=:all:", "--no-deps", "-r", requirements, "-d", folder)
-
-    return made_once(folder_for("released-wheels", requirements.read_text()), make)
-
-
 if __name__ == "__main__":
     with ThreadPoolExecutor() as pool:
         # Those of the journey. Other tests download what they need when they run.

@@ -25,7 +25,6 @@ from tests.hosts.downloads import (
     agent_python,
     dependency_wheels,
     made_once,
-    released_library_wheels,
     run,
 )
 from tests.hosts.nspawn_hosts import USER, HostNetwork
@@ -173,18 +172,6 @@ class Operator:
         """Deploys the mesh `lab` to hosts that are up."""
         rows = self.deploy(*(f"root@{name}" for name in names), "--mesh", "lab")
         assert {row["result"] for row in rows} == {"done"}, rows
-
-    def install_release(self, version: str) -> str:
-        """Puts the wheels of an earlier release into the folder `~/VERSION`. Returns the command that runs its `qd`."""
-        wheels = shutil.copytree(
-            dependency_wheels(), self.home / version, ignore=shutil.ignore_patterns("asyncssh-*")
-        )
-        shutil.copytree(released_library_wheels(), wheels, dirs_exist_ok=True)
-        with tempfile.TemporaryDirectory() as source:
-            build_wheel(code_of(version, Path(source), "."), wheels)
-        own_wheels = f"{version}/quarterdeck-*.whl {version}/asyncssh-*.whl"
-        self.output(f"python -m pip install -q --no-deps --target qd-{version} {own_wheels}")
-        return f"PYTHONPATH=qd-{version} python -m tui.cli"
 
     @contextlib.contextmanager
     def using_release(self, version: str) -> Iterator[None]:

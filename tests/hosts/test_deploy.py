@@ -1,5 +1,5 @@
 """Tests of `qd deploy` on real Debian hosts: first deployment, power failure, upgrade, interrupted upgrade, a
-reinstalled host, sudo with a password, undeploy, and the upgrade from 0.6.0.
+reinstalled host, sudo with a password, and undeploy.
 
 Each test continues with the hosts of the one before, so their order matters.
 """
@@ -237,29 +237,3 @@ def test_undeploy_leaves_nothing_on_the_disk(operator: Operator, hosts: list[Nsp
         assert host.ssh("pgrep -f 'qd-agent|sleep 100000'").stdout == ""
         assert host.ssh("which qd; getent group quarterdeck").stdout == ""
     assert not {"web-1", "web-2", "web-3"} & set(operator.states())
-
-
-def test_upgrade_from_0_6_0_ends_the_access_of_root_on_an_earlier_host(
-    operator: Operator, hosts: list[NspawnHost]
-) -> None:
-    """Also covers a host that has missed a rotation, and a host without an own key."""
-    operator.install_release("0.6.0")
-    where = [f"root@{host.addr}" for host in hosts]
-    for login in where:
-        assert " 0.6.0 " in operator.output(f"qd deploy {login} --mesh lab --wheels 0.6.0")
-    hosts[0].output("qd run web-3 -- true")
-    hosts[1].output("systemctl stop quarterdeck")
-    operator.output("qd rotate-key --retire 1s")
-    hosts[1].output("systemctl start quarterdeck")
-    own_key = "/var/lib/quarterdeck/config/operator_ed25519"
-    hosts[2].output(f"rm {own_key}")
-
-    upgrade = operator.qd("deploy", *where)
-
-    print(upgrade.stderr)  # pytest shows it if an assertion fails
-    assert upgrade.returncode == 0
-    assert "root@web-1 (a host's key) loses the role admin on web-2, web-3" in upgrade.stderr
-    wait_until(lambda: operator.sees("web-1", "web-2", "web-3"), "web-2 is back")
-    assert hosts[0].ssh("qd run web-3 -- true").returncode == 4
-    hosts[0].output("qd run web-1 -- true")
-    hosts[2].output(f"test ! -e {own_key}")

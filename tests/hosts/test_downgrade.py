@@ -8,6 +8,7 @@ import pytest
 
 from tests.hosts.nspawn_hosts import HostNetwork
 from tests.hosts.operator_machine import Operator
+from tests.stored.releases import LATEST_RELEASE
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(1800)]
@@ -41,35 +42,34 @@ def mesh(network: HostNetwork, operator: Operator) -> None:
 
 
 def column(operator: Operator, command: str, key: str) -> set[str]:
-    return {row[key] for row in json.loads(operator.output(f"{command} --json"))}
+    return {row[key] for row in json.loads(operator.output(f"qd {command} --json"))}
 
 
-def assert_mesh_works(operator: Operator, qd: str, node_ids: set[str]) -> None:
-    """Checks the identities, the spec, the contact and the operators with the given `qd`."""
+def assert_mesh_works(operator: Operator, node_ids: set[str]) -> None:
+    """Checks the identities, the spec, the contact and the operators."""
     wait_until(lambda: operator.sees(*NAMES), "both hosts are back", 120)
-    assert column(operator, f"{qd} nodes", "id") == node_ids
-    assert column(operator, f"{qd} contacts", "name") == {"phone"}
-    wait_until(lambda: column(operator, f"{qd} daemons", "state") == {"running"}, "the daemon runs", 120)
-    wait_until(lambda: column(operator, f"{qd} checks", "state") == {"up"}, "the check is up", 120)
+    assert column(operator, "nodes", "id") == node_ids
+    assert column(operator, "contacts", "name") == {"phone"}
+    wait_until(lambda: column(operator, "daemons", "state") == {"running"}, "the daemon runs", 120)
+    wait_until(lambda: column(operator, "checks", "state") == {"up"}, "the check is up", 120)
     assert len(operator.output("ssh root@web-2 pgrep -x sleep").split()) == 1
     for name in NAMES:
-        assert operator.shell(f"{qd} cordon {name} --yes --operator-key stolen").returncode == 4
-        operator.output(f"{qd} cordon {name} --yes --operator-key colleague")
-        operator.output(f"{qd} uncordon {name} --yes")
+        assert operator.shell(f"qd cordon {name} --yes --operator-key stolen").returncode == 4
+        operator.output(f"qd cordon {name} --yes --operator-key colleague")
+        operator.output(f"qd uncordon {name} --yes")
 
 
-@pytest.mark.parametrize("version", ["0.6.0", "0.5.0"])
-def test_downgrade_and_upgrade_keep_identities_operators_and_spec(operator: Operator, version: str) -> None:
-    node_ids = column(operator, "qd nodes", "id")
-    old_qd = operator.install_release(version)
+def test_downgrade_and_upgrade_keep_identities_operators_and_spec(operator: Operator) -> None:
+    node_ids = column(operator, "nodes", "id")
 
-    downgrade = operator.shell(f"{old_qd} deploy {LOGINS} --wheels {version}")
+    with operator.using_release(LATEST_RELEASE):
+        downgrade = operator.shell(f"qd deploy {LOGINS}")
 
-    assert downgrade.returncode == 0, downgrade.stderr + operator.shell(DIAGNOSIS).stdout
-    for name in NAMES:
-        assert version in operator.output(f"ssh root@{name} qd --version")
-    assert_mesh_works(operator, old_qd, node_ids)
+        assert downgrade.returncode == 0, downgrade.stderr + operator.shell(DIAGNOSIS).stdout
+        for name in NAMES:
+            assert LATEST_RELEASE in operator.output(f"ssh root@{name} qd --version")
+        assert_mesh_works(operator, node_ids)
 
     operator.output(f"qd deploy {LOGINS}")
 
-    assert_mesh_works(operator, "qd", node_ids)
+    assert_mesh_works(operator, node_ids)

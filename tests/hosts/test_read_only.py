@@ -225,17 +225,6 @@ def test_conversion_survives_a_power_cut(operator: Operator, hosts: list[NspawnH
         assert host.ssh("pgrep -x sleep").stdout == ""
 
 
-def test_deploy_of_0_6_0_leaves_the_mode(operator: Operator, hosts: list[NspawnHost]) -> None:
-    old_qd = operator.install_release("0.6.0")
-
-    done = operator.shell(f"{old_qd} deploy root@web-3 --wheels 0.6.0 2>&1")
-
-    print(done.stdout)
-    assert done.returncode == 1 and "rolled back" in done.stdout
-    assert agent_user(hosts[2]) == "quarterdeck"
-    assert operator.qd("run", "web-3", "--", "true").returncode == 4
-
-
 def test_upgrade_and_rollback_keep_the_mode(
     operator: Operator, hosts: list[NspawnHost], tmp_path: Path
 ) -> None:
@@ -246,7 +235,7 @@ def test_upgrade_and_rollback_keep_the_mode(
 
     wait_until(lambda: operator.sees("web-2", "web-3"), "both run")
     assert {agent_user(host) for host in hosts} == {"quarterdeck"}
-    assert hosts[1].output("find /opt/quarterdeck/current/ -name 'modules.cpython-*' -user root")
+    assert hosts[1].output("find /opt/quarterdeck/current/ -name '*.opt-2.pyc' -user root")
 
 
 def test_deleted_drop_in_starts_no_root_agent(operator: Operator, hosts: list[NspawnHost]) -> None:

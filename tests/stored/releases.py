@@ -31,8 +31,6 @@ LATEST_RELEASE = list(COMMITS)[-1]
 ROOT = Path(__file__).parents[2]
 CODE = ("agent", "tui", "discovery", "demo_fleet.py")
 COMPILED = ROOT / "build" / "releases"
-RELEASED_ASYNCSSH = Path(sys.prefix, "lib", "released", "asyncssh")
-"""Installed by `make setup`. The releases override methods of asyncssh that have changed since."""
 
 
 def is_since(version: str, first: str) -> bool:
@@ -40,24 +38,11 @@ def is_since(version: str, first: str) -> bool:
     return [int(part) for part in version.split(".")] >= [int(part) for part in first.split(".")]
 
 
-def releases_to_run(oldest: str = "0.1.0") -> list[object]:
-    """Returns the parameters for a test that runs the programs of each release since `oldest`. The releases between
-    that one and the newest are soak tests, so that a new release doesn't make CI longer."""
-    first, *between, newest = (version for version in COMMITS if is_since(version, oldest))
-    return [first, *(pytest.param(version, marks=pytest.mark.soak) for version in between), newest]
-
-
 def code_of(version: str, folder: Path, *more: str) -> Path:
-    """Writes the code of a released version, its asyncssh and the files `more` into `folder`. Skips the test if the clone
-    lacks the history, or if that code doesn't work on this Python."""
+    """Writes the code of a released version and the files `more` into `folder`. Skips the test if the clone lacks the
+    history. Only the latest release works with today's libraries."""
     need("git")
-    if not hasattr(os, "pidfd_open"):
-        pytest.skip(
-            "on a Python built for old C libraries, 0.1.0 and 0.2.0 don't start, and 0.3.0 runs no command"
-        )
     shutil.copytree(_compiled_code(version), folder, dirs_exist_ok=True)
-    if not is_since(version, "0.7.0"):
-        shutil.copytree(RELEASED_ASYNCSSH, folder / "asyncssh", dirs_exist_ok=True)
     if more:
         _extract(version, folder, more)
     return folder
