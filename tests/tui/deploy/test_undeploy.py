@@ -94,20 +94,20 @@ def test_refused_drain_blocks_the_removal_unless_the_host_runs_nothing(fleet: Fa
 
 
 @pytest.mark.parametrize(
-    ("errors", "attempts", "warns"),
+    ("errors", "attempts"),
     [
-        ([Refused("alive", "still alive"), Unreachable("no response")], 3, False),
-        ([Refused("unknown", "no such node")], 1, False),
+        ([Refused("alive", "still alive"), Unreachable("no response")], 3),
+        ([Refused("unknown", "no such node")], 1),
     ],
 )
 def test_forget_is_retried_only_where_that_can_help(
-    fleet: FakeFleet, errors: list[Exception], attempts: int, warns: bool
+    fleet: FakeFleet, errors: list[Exception], attempts: int
 ) -> None:
     fleet.start("web-1 web-2")
     fleet.failures["web-2 forget"] = list(errors)
     assert results(fleet.undeploy("web-1")) == ["done"]
     assert len(fleet.events_of("forget")) == attempts
-    assert ("run `qd forget web-1` later" in fleet.stderr) == warns
+    assert "run `qd forget web-1` later" not in fleet.stderr
 
 
 @pytest.mark.parametrize("is_granted", [False, True])
