@@ -55,6 +55,8 @@ HERE = Path(__file__).parent
 RELEASED: dict[str, dict[str, Any]] = {
     version: json.loads((HERE / version / "surface.json").read_text()) for version in COMMITS
 }
+REMOVED_METHODS = {"dead_failures"}
+"""Undocumented methods between agents, which 0.7.0 calls only on older agents."""
 *OLDER, NEWEST = COMMITS
 ALL_BUT_NEWEST_ARE_SLOW = pytest.mark.parametrize(
     "opened",
@@ -271,7 +273,8 @@ def test_commands_settings_spec_sdk_and_methods_of_a_released_build_are_still_th
     released = {
         key: each for key, each in RELEASED[version].items() if key not in ("answers", "headers", "columns")
     }
-    released["methods"] = dict.fromkeys(released["methods"])  # test_permissions.py compares their kinds
+    # test_permissions.py compares the kinds of the methods.
+    released["methods"] = dict.fromkeys(released["methods"].keys() - REMOVED_METHODS)
     assert missing_paths(released, offered) == []
     assert missing_paths(released, {**offered, "ops": {}})
 
