@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import unicodedata
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator
 
@@ -13,7 +12,6 @@ from agent.core.api.logs import LogFilter, LogMessage, Position, SentLine
 from agent.mesh.network.call_params import checked_count
 from agent.process.system.log_levels import LEVELS, has_min_level
 from discovery.errors import RemoteError
-from discovery.text import os_text
 
 LINES_DEFAULT = 2048
 ALL_LINES = 2**31 - 1
@@ -221,23 +219,3 @@ async def messages(lines: AsyncIterator[SentLine], query: LogQuery) -> AsyncIter
             chars = 0
     if group:
         yield {"lines": group}
-
-
-def escape_controls(text: str) -> str:
-    """Returns text with everything that could control a terminal as `\\xNN` or `\\uNNNN`.
-
-    That is: control and format characters, line separators and lone surrogates."""
-    if text.isascii() and text.isprintable():
-        return text
-    return "".join(map(_escape, os_text(text).replace("\t", "    ")))
-
-
-def _escape(character: str) -> str:
-    if unicodedata.category(character) not in ("Cc", "Cf", "Cs", "Zl", "Zp"):
-        return character
-    code = ord(character)
-    if code < 256:
-        return f"\\x{code:02x}"
-    if code < 65536:
-        return f"\\u{code:04x}"
-    return f"\\U{code:08x}"

@@ -34,14 +34,6 @@ def wall_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
-def without_controls(text: str) -> str:
-    """Removes control characters, format characters and line separators, which could manipulate a terminal.
-
-    A byte that is not UTF-8 becomes an escape such as `\\xe9`.
-    """
-    return clean(text)
-
-
 def text_line(event: Event) -> str:
     """Formats an event as one line: time, kind, node (or else mesh), change, operator, other fields, and reason."""
     at_ms = event["at_ms"]

@@ -113,7 +113,7 @@ CLOSED_LOGINS = (
 )
 """Pairs of (error text, suggested fix) for accounts that can log in but can't run commands."""
 SENT = (
-    *("discovery.errors", "discovery.text", "agent.process.host_text", "agent.process.system.textfiles"),
+    *("discovery.errors", "discovery.text", "agent.process.system.textfiles"),
     *("agent.process.system.folder_owner", "agent.process.system.mounts"),
     *(
         f"tui.deploy.{name}"
