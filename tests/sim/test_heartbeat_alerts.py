@@ -16,7 +16,6 @@ from agent.core.lists.listing import Listing, Query
 from agent.process.home.heartbeat_spool import Report
 from agent.spec.parser import read_spec
 from discovery.identity import id_text
-from discovery.levels import LEVEL
 from tests.agent.alerts.one_sender import Mesh, rule
 
 JOBS = ("job1", "job2", "job3")
@@ -178,7 +177,7 @@ def test_muted_host_does_not_hide_the_failure_on_another_host(is_planned: bool) 
     if is_planned:
         site.planned.add(id_text(2))
     else:
-        silence = Silence("fleet node=n2", 2**45, "ann", site.now.ms, level=LEVEL)
+        silence = Silence("fleet node=n2", 2**45, "ann", site.now.ms)
         site.tracker.set_admin_state(AdminState(silences={silence.locator: silence}))
     site.ping("job1", 3)
     assert site.titles() == []

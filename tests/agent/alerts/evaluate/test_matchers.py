@@ -18,7 +18,6 @@ from agent.alerts.silence.silence_matcher import SilenceMatcher
 from agent.alerts.wiring.alert_manager import AlertManager
 from agent.chain.admin.admin_state import Silence
 from agent.core.lists.problem import CUT_OFF, same_row_key
-from agent.spec import compat
 from agent.spec.alert_rules import AlertRule, check_mesh, for_ms, needs_of, reminder_ms
 from agent.spec.builtin_alerts import JOB_ALERT, active_rules
 from agent.spec.parser import read_spec
@@ -86,12 +85,6 @@ def test_alert_on_another_mesh_is_refused() -> None:
     with pytest.raises(LocalError, match="only its own mesh"):
         check_mesh(spec.alert, "alpha")
     check_mesh(read_spec(alert(when='"meshes expired:yes @beta"')).alert, "alpha")
-
-
-def test_released_build_without_alerts_is_recognised() -> None:
-    assert compat.unsupported_keys(WHOLE) == "[[alert]]"
-    assert compat.unsupported_keys(WHOLE + "enabled = false") == "`enabled` of an alert"
-    assert compat.unsupported_keys('[[alert]]\nname = "host down"') == "an alert without `when`"
 
 
 def test_election_prefers_the_longest_running_able_node() -> None:
