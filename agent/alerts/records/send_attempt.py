@@ -108,5 +108,5 @@ def without_url(text: str, url: str) -> str:
     for part in sorted(parts, key=len, reverse=True):
         if len(part) >= _SHORTEST_PART:
             text = re.sub(re.escape(part), "…", text, flags=re.IGNORECASE)
-    line = clean(" ".join(text.split()))
+    line = clean(" ".join(text.split()), escape=True)
     return line.replace("; ", ", ")[:REASON_CHARS_MAX]

@@ -33,7 +33,7 @@ def test_words_of_a_service_lose_every_part_of_the_url() -> None:
 
 @pytest.mark.parametrize(
     ("text", "shown"),
-    [("secret-long", "…"), ("hun ab", "… ab"), ("a;\tb\x1b", "a, b?"), ("x" * 201, "x" * 200)],
+    [("secret-long", "…"), ("hun ab", "… ab"), ("a;\tb\x1b", "a, b\\x1b"), ("x" * 201, "x" * 200)],
 )
 def test_reason_is_one_short_line_without_fragments_of_a_secret(text: str, shown: str) -> None:
     assert without_url(text, "json://ab:hun%2Fter@secret/secret-long") == shown
