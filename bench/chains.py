@@ -89,15 +89,25 @@ class _Node:
         sock = socket.create_server(("127.0.0.1", 0))
         addr = sock.getsockname()
         methods = self.replicas.methods()
+        mesh_keys = [b"mesh key"]
 
         def authorise(line: str, username: str, where: Any) -> Login:
             return Login("member", self.identity.id, self.identity.pub, "", None, line)
 
         other._listener = await Listener.start(
-            sock, host_key=other.identity, authorise=authorise, methods=other.replicas.methods()
+            sock,
+            host_key=other.identity,
+            authorise=authorise,
+            mesh_keys=lambda: mesh_keys,
+            methods=other.replicas.methods(),
         )
         self.links[other.identity.id] = await dial(
-            addr, identity=self.identity, username="member", expect_pub=other.identity.pub, methods=methods
+            addr,
+            identity=self.identity,
+            username="member",
+            mesh_keys=mesh_keys,
+            expect_pub=other.identity.pub,
+            methods=methods,
         )
         self.members[other.identity.id] = _Member(other.identity.id)
 

@@ -17,7 +17,7 @@ OS_MAX = 96
 class HostFacts(msgspec.Struct, frozen=True, array_like=True):
     """Host facts as reported by the node.
 
-    Fields are encoded by position, so only append new ones, with a default that suits older senders.
+    Fields are encoded by position, so only append new ones, each with a default.
     """
 
     host: Annotated[str, Meta(max_length=HOSTNAME_MAX)] = ""

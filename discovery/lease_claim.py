@@ -29,7 +29,7 @@ STAND_INS = 3
 class Claim(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """A node's claim to hold the lease that entitles one node to publish its mesh's summary.
 
-    Fields are encoded by position, so only append new ones, with a default that suits older senders.
+    Fields are encoded by position, so only append new ones, each with a default.
     """
 
     mesh: Annotated[str, Meta(max_length=64)]

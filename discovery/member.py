@@ -52,7 +52,7 @@ def addr_text(addr: Addr) -> str:
 class Record(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """A node's signed description of itself.
 
-    Fields are encoded by position, so only append new ones, with a default that suits older senders.
+    Fields are encoded by position, so only append new ones, each with a default.
     """
 
     pub: Annotated[bytes, Meta(min_length=32, max_length=32)]
@@ -73,7 +73,7 @@ class Record(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     cordoned: bool = False
     """True if the node is cordoned.
 
-    Workstations and limited or restricted nodes set it too, so that older versions assign no daemons to them.
+    Workstations and limited or restricted nodes always set it, so read it through `has_cordon`.
     """
     tags: Annotated[dict[Short, Short], Meta(max_length=MAX_TAGS)] = {}
     reason: Annotated[str, Meta(max_length=96)] = ""
@@ -89,22 +89,22 @@ class Record(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     memory_mib: Annotated[int, Meta(ge=0, le=2**42)] | None = None
     """Memory for daemons in MiB, measured at the node's start; None if unknown."""
     fresh: bool | None = None
-    """True if the running code matches the code installed on disk. None if the node's version doesn't report this."""
+    """True if the running code matches the code installed on disk. None until the first check."""
     holds: bool | None = None
-    """True if the node stores replicated data, so that lookups must query it. None if its version doesn't report this."""
+    """True if the node stores replicated data, so that lookups must query it. None until the node has checked."""
     tells: Annotated[bytes, Meta(max_length=MAX_TELLS_BYTES)] = b""
     """Alerts that the node can send, and its start time (`agent.alerts.election.notifier_election`)."""
     back_within_s: Annotated[int, Meta(ge=0, le=2**31)] | None = None
     """Seconds after a graceful leave until the node counts as dead.
 
-    With 0, or None from older versions, the node isn't expected to return.
+    With 0 or None, the node isn't expected to return.
     """
     workstation: bool = False
     """True for an operator's own machine, which commands and specs leave out unless they name it."""
     level: Annotated[int, Meta(ge=0, le=255)] = 0
-    """Level of the node's version; 0 up to 0.3.0. Read it through `discovery.levels`."""
+    """Level of the node's version, for `discovery.versions`. Records on the backbone have none."""
     causes: list[Cause] | None = None
-    """Machine-readable form of `reason`. None up to 0.3.0, or if the record would be too long."""
+    """Machine-readable form of `reason`. None if it isn't set yet, or if the record would be too long."""
     limit: Annotated[int, Meta(ge=0, le=127)] = 0
     """The node's `max_role`, as the number of steps below admin."""
     limited_and_cordoned: bool = False
@@ -196,10 +196,10 @@ class Vitals(msgspec.Struct, frozen=True, array_like=True):
     daemons_total: Annotated[int, Meta(ge=0, le=65535)] = 0
     failures: Annotated[int, Meta(ge=0, le=2**31)] = 0
     disk_budget: Permille | None = None
-    """Disk usage above which the node accepts no replicas. None if its version doesn't report this."""
+    """Disk usage above which the node accepts no replicas."""
     patches: PatchCounts | None = None
     fullest_disk: Permille | None = None
-    """Use of the fullest local file system. This and all further fields are None up to 0.3.0."""
+    """Use of the fullest local file system."""
     fullest_mount: Annotated[str, Meta(max_length=MOUNT_MAX_BYTES)] | None = None
     load: U64 | None = None
     """This and the following fields are declared in `agent.core.host_metrics`."""
@@ -233,7 +233,7 @@ LONGEST_VALUES: dict[str, object] = {
 }
 """The longest possible value of each record field that changes at runtime. Tags must leave room for these."""
 NEWER_BYTES = 12
-"""Encoded size of the record fields added after 0.2.0. It is taken from `keeps`, so that existing tags still fit."""
+"""Bytes of `keeps` that the fields after `tells` use, so that they take no room from the tags."""
 DROPPABLE = ("tells", "keeps")
 """Fields that are emptied if a record is still too long without its causes and its reason."""
 
@@ -264,10 +264,9 @@ def tags_excess(record: Record) -> int:
     """
     # A restricted node runs no daemons, so the name of its restriction fits into the room of `keeps`.
     longest = msgspec.structs.replace(record, reason="", causes=None, restriction="", **LONGEST_VALUES)
-    # The fields of 0.4.0 fit into the room of `maintenance`, whose longest word has 20 letters.
-    # An empty `restriction` takes one of the bytes that `incarnation` needs only after four billion starts.
-    latest_bytes = 5
-    return len(_encoder.encode(longest)) - NEWER_BYTES - latest_bytes - RECORD_MAX_BYTES
+    # The longest word of `maintenance` has 20 letters, and `incarnation` needs its last bytes after four billion starts.
+    unused_bytes = 5
+    return len(_encoder.encode(longest)) - NEWER_BYTES - unused_bytes - RECORD_MAX_BYTES
 
 
 def seal_record(record: Record, sign: Callable[[bytes], bytes]) -> SignedRecord:

@@ -28,7 +28,7 @@ def has_only_private_ipv4(record: Record) -> bool:
 def is_behind_nat(member: Member) -> bool:
     """Returns True if the member reports a NAT router, or has only private addresses and responds from a public one.
 
-    Versions up to 0.3.0 don't report their router.
+    A node reports its router only after an external member has told it the address.
     """
     if member.record.outside:
         return True

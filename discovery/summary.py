@@ -22,8 +22,7 @@ SUMMARY_CONTEXT = b"quarterdeck/summary/1\0"
 LEASE_TOPIC = 1
 SUMMARY_TOPIC = 2
 STAND_IN_TOPIC = 4
-"""Topics of notes: lease claims on a mesh's own pool, summaries on the backbone, and claims of stand-in nodes, which
-older versions don't read."""
+"""Topics of notes: lease claims on a mesh's own pool, summaries on the backbone, and claims of stand-in nodes."""
 
 Permille = Annotated[int, Meta(ge=0, le=1000)]
 Count = Annotated[int, Meta(ge=0, le=1_000_000)]
@@ -44,7 +43,7 @@ class HostReport(msgspec.Struct, frozen=True, array_like=True):
 class Summary(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """A mesh's signed description of itself.
 
-    Fields are encoded by position, so only append new ones, with a default that suits older senders.
+    Fields are encoded by position, so only append new ones, each with a default.
     """
 
     mesh: Annotated[str, Meta(max_length=64)]
@@ -65,7 +64,7 @@ class Summary(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """Version of the publisher's directory, which grows with every change within an epoch."""
     ttl_ms: Annotated[int, Meta(ge=1, le=600_000)] = 6_000
     hosts: HostReport | None = None
-    """None from a publisher before 0.6.0."""
+    """A mesh that sends no report can't be monitored."""
 
     @property
     def publisher_id(self) -> int:

@@ -42,7 +42,7 @@ MacOrSignature = Annotated[bytes, Meta(min_length=MAC_BYTES, max_length=64)]
 class Message(msgspec.Struct, frozen=True, array_like=True):
     """Base of all messages.
 
-    Fields are encoded by position, so only append new ones, with a default that suits older senders.
+    Fields are encoded by position, so only append new ones, each with a default.
     """
 
 
@@ -63,8 +63,8 @@ class Ping(Message, frozen=True, tag=1):
     """True if this is a load request, whose response is `Load` instead of `Ack`."""
     accepts_mac: bool = False
     """True if the ack may have a MAC in place of the signature."""
-    mac_bytes: Annotated[int, Meta(ge=MAC_BYTES, le=64)] = 64
-    """Requested length of the ack's MAC. Version 0.3.0 ignores this, and sends 64 bytes."""
+    mac_bytes: int = MAC_BYTES
+    """Length of the ack's MAC. It never varies, but the previous release sends a longer MAC without this field."""
 
 
 class Ack(Message, frozen=True, tag=2):
@@ -181,8 +181,8 @@ class Want(Message, frozen=True, tag=13):
 class Load(Message, frozen=True, tag=14):
     """A member's load metrics, which are unsigned and only for display.
 
-    This is the response to a load request (a `Ping` with the flag `looks`). Version 0.1.0 also gossips it. `seq` is a
-    sequence number that orders the reports of one incarnation.
+    This is the response to a load request (a `Ping` with the flag `looks`). `seq` is a sequence number that orders
+    the reports of one incarnation.
     """
 
     node: NodeId

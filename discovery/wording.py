@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-_UNITS = ((1_000, 120_000, "s"), (60_000, 7_200_000, "min"), (3_600_000, 172_800_000, "h"))
+from discovery.time_units import DAY_MS, HOUR_MS, MINUTE_MS
+
+_UNITS = ((1_000, 2 * MINUTE_MS, "s"), (MINUTE_MS, 2 * HOUR_MS, "min"), (HOUR_MS, 2 * DAY_MS, "h"))
 """Size of a unit, the duration from which the next one is used, and its name."""
 
 
@@ -41,4 +43,4 @@ def span_text(ms: float) -> str:
     for size, limit, unit in _UNITS:
         if ms < limit:
             return f"{max(1, round(ms / size))} {unit}"
-    return f"{round(ms / 86_400_000)} days"
+    return f"{round(ms / DAY_MS)} days"

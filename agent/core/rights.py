@@ -145,6 +145,7 @@ RIGHTS: dict[str, Right] = {
     # Between nodes.
     **_each(Right(MEMBERS), "push_pull", "gossip", "by_relay", "echo", "keyring", "watched_meshes"),
     "own_lock_out": Right(MEMBERS),
+    "own_kept_out": Right(MEMBERS),
     **_each(
         Right(MEMBERS), "machine", "inventory", "ages", "reads_spec", "job_begin", "job_lacks", "connect_back"
     ),

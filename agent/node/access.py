@@ -8,6 +8,7 @@ from agent.context.node_context import NodeContext
 from agent.mesh.access.invitation_rules import InvitationRules
 from agent.mesh.access.key_policy import has_admin
 from agent.mesh.access.lock_out import LockOutGuard
+from agent.mesh.access.version_checks import VersionChecks
 from agent.mesh.access.vouching import Vouching
 from agent.mesh.admission.genesis_file import first_operator_lines
 from agent.mesh.admission.invitations import Invitations
@@ -27,6 +28,7 @@ class Access(msgspec.Struct, frozen=True):
     invitations: Invitations
     lock_outs: LockOutGuard
     vouching: Vouching
+    version_checks: VersionChecks
     copied_lines: CopiedLineCleanup
 
 
@@ -35,9 +37,7 @@ def make_access(
 ) -> Access:
     keys = network.keys
     lock_outs = LockOutGuard(gossip.pool, keys, network.router, fanout)
-    rules = InvitationRules(
-        chains.authority, chains.admin.state, lambda: keys.ring, lambda: lock_outs.active() is not None
-    )
+    rules = InvitationRules(chains.authority, lambda: keys.ring, lambda: lock_outs.active() is not None)
 
     def has_signed(fingerprint: str) -> bool:
         return chains.admin.last_position(fingerprint) is not None
@@ -65,5 +65,5 @@ def make_access(
         lambda: has_admin(authority.accepted().roster, wall_ms()),
         context.events.emit,
     )
-    vouching = Vouching(gossip.swim, keys.secrets, lock_outs.admits)
-    return Access(invitations, lock_outs, vouching, copied_lines)
+    vouching = Vouching(keys.secrets, lock_outs.admits)
+    return Access(invitations, lock_outs, vouching, VersionChecks(gossip.swim, keys, fanout), copied_lines)

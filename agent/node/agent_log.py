@@ -14,9 +14,10 @@ from agent.node.component_failures import REPEAT_S
 from agent.process.event_log import EventLog
 from agent.process.log_setup import exception_of, install_handler, is_verbose, message_of
 from agent.process.masking import mask_message
-from agent.process.stack_trace import location_of, printable, stack_trace
+from agent.process.stack_trace import location_of, stack_trace
 from agent.process.tasks import PEER_ERRORS
 from discovery.error_log import log_error
+from discovery.text import clean
 
 logger = logging.getLogger(__name__)
 
@@ -81,7 +82,7 @@ class AgentLog(logging.Handler):
                 self._loop.call_soon_threadsafe(self._report_bug, component, error)
 
     def _write(self, record: logging.LogRecord, **fields: object) -> None:
-        message = printable(mask_message(message_of(record)))
+        message = clean(mask_message(message_of(record)))
         self._events.log(f"log.{record.levelname.lower()}", logger=record.name, reason=message, **fields)
 
 

@@ -19,9 +19,9 @@ from agent.process.system import addresses
 from agent.process.system.bind_scope import own_addrs
 from agent.programs.operator_state import read_operator_state
 from agent.rpc.resolve import NodeNames
+from discovery import versions
 from discovery.gossip_pool import GossipPool
 from discovery.identity import verify
-from discovery.levels import LEVEL
 from discovery.lifecycle import State
 from discovery.member import MAX_ROLES, Record
 from discovery.seal import Opener, Sealer
@@ -58,6 +58,7 @@ def make_gossip(resources: NodeResources, stack: ComponentStack) -> Gossip:
         rng=random.Random(int.from_bytes(os.urandom(16), "big")),
         now=time.monotonic(),
         shared_key=SharedKeys(context.identity.key).key_for,
+        is_compatible=lambda record: not versions.is_too_old(record),
     )
     keyring = resources.kept_keys.ring.keyring()
     pool_name = f"mesh/{context.mesh}"
@@ -103,7 +104,7 @@ def _initial_record(context: NodeContext) -> Record:
         memory_mib=memory_mib,
         back_within_s=allowed_absence_s(settings),
         workstation=settings.workstation,
-        level=LEVEL,
+        level=versions.LEVEL,
         limit=role_limit,
         limited_and_cordoned=cordoned and runs_no_programs,
         restriction=settings.restriction,

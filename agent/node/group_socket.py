@@ -15,12 +15,12 @@ from pathlib import Path
 
 from agent.context.node_context import NodeContext
 from agent.process.home.host_home import GROUP, SOCKETS, has_shared_folder
-from agent.process.host_text import host_text
 from agent.process.systemd_unit import HOME
 from agent.process.tasks import Tasks
 from discovery.error_log import log_and_ignore, log_gathered_errors
 from discovery.identity import id_text
 from discovery.links import Handler, Link, Login, link_over_socket
+from discovery.text import os_text
 
 logger = logging.getLogger(__name__)
 
@@ -97,6 +97,6 @@ def _peer_user_name(sock: socket.socket) -> str:
     peer = sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("3i"))
     _pid, uid, _gid = struct.unpack("3i", peer)
     try:
-        return host_text(pwd.getpwuid(uid).pw_name)
+        return os_text(pwd.getpwuid(uid).pw_name)
     except KeyError:
         return str(uid)

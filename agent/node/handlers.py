@@ -393,6 +393,7 @@ class NodeHandlers:
             fanout=self.fanout,
             chains=chains,
             name_conflicts=network.name_conflicts,
+            version_checks=self.workload.access.version_checks,
             alert_checks=self.contact_methods.doctor_checks,
             lists=self.lists,
         )

@@ -15,7 +15,6 @@ from collections.abc import Iterable
 
 from agent.node.components import Components
 from agent.process import ticker
-from discovery.levels import IDLE_MODE, supports
 from discovery.lifecycle import State
 from discovery.links import Link
 from discovery.member import Member
@@ -96,8 +95,8 @@ class IdleMode:
             record = member.record
             is_unstable = member.suspect_since is not None or member.state in (State.JOINING, State.UPDATING)
             self._is_mesh_busy |= is_unstable or record.watched or record.kind == "console"
-            # Older versions rely on being probed, and probes keep NAT mappings open.
-            self._needs_probes |= not supports(record, IDLE_MODE) or is_behind_nat(member)
+            # Probes keep NAT mappings open.
+            self._needs_probes |= is_behind_nat(member)
 
     def _is_silent(self, node: int, link: Link) -> bool:
         member = self._swim.present.get(node)

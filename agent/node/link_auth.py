@@ -24,13 +24,13 @@ from agent.process.tasks import PEER_ERRORS, Tasks
 from discovery.bounded_dict import BoundedDict
 from discovery.errors import LocalError, Refused
 from discovery.identity import node_id, openssh_blob, openssh_pub
-from discovery.levels import PROVEN_LOGINS, supports
 from discovery.links import OPERATOR_USERNAME, Link, Login, SessionHandler, StockSession
 from discovery.links.key_proof import MISSING_PROOF, WRONG_PROOF
 from discovery.links.limits import LoginKind, Role
 from discovery.member import Addr, Member, addr_text
 from discovery.sshkey import fingerprint
 from discovery.swim import Swim
+from discovery.time_units import HOUR_S, MINUTE_S
 
 if TYPE_CHECKING:
     from agent.exec.ssh_console.ssh_console import SshConsole
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 REPORTS_PER_MINUTE = 30
-REPEATS_COUNTED_FOR_S = 3_600.0
+REPEATS_COUNTED_FOR_S = HOUR_S
 """Period during which repeats of a reported refusal are only counted. One event then reports the count."""
 INTRODUCED_WITHIN_S = 10.0
 """Time allowed for gossip to announce an unknown node or mesh, before its refused login is reported."""
@@ -179,8 +179,7 @@ class LinkAuth:
                 self._unknown_nodes.clear()
             self._unknown_nodes[key_fingerprint] = node_id(pub)
             return None
-        needs_proof = kind == "member" and supports(member.record, PROVEN_LOGINS)
-        return Login(kind, member.id, pub, key_fingerprint, None, key_line, must_prove_mesh_key=needs_proof)
+        return Login(kind, member.id, pub, key_fingerprint, None, key_line)
 
     def on_link(self, link: Link) -> None:
         """Handles a newly authenticated SSH connection.
@@ -248,10 +247,6 @@ class LinkAuth:
 
     def on_refused(self, code: str, addr: Addr, key_fingerprint: str | None) -> None:
         """Reports a refused connection, unless the refusal is routine. The listener itself counts all refusals."""
-        if code == MISSING_PROOF:
-            # A member that missed this node's upgrade sends no proof. After the refusal, it asks for the new record.
-            self.routine_refusals[code] += 1
-            return
         if self._backbone_callers.pop(key_fingerprint or "", False):
             # Other meshes keep calling a former publisher, which no longer knows their nodes after its restart.
             logger.debug(
@@ -261,7 +256,7 @@ class LinkAuth:
             return
         node = self._unknown_nodes.get(key_fingerprint or "")
         mesh_key = self._unlisted_meshes.get(key_fingerprint or "")
-        if node is not None and code != WRONG_PROOF:
+        if node is not None and code not in (MISSING_PROOF, WRONG_PROOF):
             is_known = partial(self._is_known_node, node)
         elif code == "closed_early":
             return
@@ -301,7 +296,7 @@ class LinkAuth:
             self._repeats[refusal_key] += 1
             return
         now = time.monotonic()
-        while self._report_times and self._report_times[0] < now - 60:
+        while self._report_times and self._report_times[0] < now - MINUTE_S:
             self._report_times.popleft()
         if len(self._report_times) < REPORTS_PER_MINUTE:
             self._report_times.append(now)

@@ -80,6 +80,7 @@ def _peer_methods(handlers: NodeHandlers) -> dict[str, Handler]:
         **network.keys.methods(),
         **workload.access.invitations.methods(),
         **workload.access.lock_outs.methods(),
+        **workload.access.version_checks.methods(),
         **GreetMethods(network.seeds, network.federation.backbone, handlers.fanout).methods(),
         **network.federation.inventory_sync.methods(),
         **network.federation.watch.sync.methods(),

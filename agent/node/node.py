@@ -81,8 +81,6 @@ class Node:
             if request.reason != "update":
                 manager.stopping(f"leaving ({request.reason})")
             await say_goodbye(components, request)
-        if self.shutdown.refusal is not None:
-            raise self.shutdown.refusal
         if self.shutdown.replacing:
             signals.restore_handlers(ignored_signals)
             os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])
@@ -107,7 +105,7 @@ async def say_goodbye(components: Components, request: ShutdownRequest) -> None:
     logger.debug("shutting down: %s", reason)
 
     if not is_update:
-        _set_absence(components, killed=reason in ("control_op", "refused"))
+        _set_absence(components, killed=reason == "control_op")
         with report_errors("jobs"):
             await components.workload.jobs.note_stop()
     with report_errors("federation"):

@@ -79,13 +79,6 @@ def _subscribe_to_joining(components: Components, orders: OrderPickup) -> None:
             engine.publish_nowait(Alone(reason))
             network.federation.mark_synced()
 
-    resources = components.resources
-    if resources.context.settings.read_only:
-        from agent.node.read_only_join import ReadOnlyJoin  # late: most hosts aren't read-only
-
-        join = ReadOnlyJoin(resources.context, components.gossip.swim, resources.shutdown)
-        topics.synced.subscribe(tasks.of("members").guard(join.check))
-        topics.alone.subscribe(tasks.of("members").guard(lambda reason: join.check()))
     topics.synced.subscribe(
         tasks.of("members").retrying(end_joining),
         tasks.of("orders").retrying(orders.joined),
@@ -142,6 +135,7 @@ def _subscribe_to_admin_state(components: Components, orders: OrderPickup) -> No
 
     topics.admin_state_changed.subscribe(
         tasks.of("keys").retrying(workload.access.lock_outs.admin_changed),
+        tasks.of("keys").retrying(components.network.keys.admin_changed),
         tasks.of("operators").retrying(workload.access.copied_lines.admin_changed),
         tasks.of("secrets").retrying(workload.secrets.admin_changed),
         tasks.of("members").retrying(components.api.rows.apply_admin_state),

@@ -26,6 +26,7 @@ from agent.process.ticker import longer_when_idle, tick
 from agent.programs.supervisor import failed_commands
 from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError
+from discovery.time_units import HOUR_S
 from discovery.wording import counted
 
 logger = logging.getLogger(__name__)
@@ -35,7 +36,7 @@ GREET_S = 30.0
 UPKEEP_S = 5.0
 SAVE_MEMBERS_S = 60.0
 TRIM_S = 60.0
-CLEAN_S = 3600.0
+CLEAN_S = HOUR_S
 ANNOUNCE_INTERVAL_MIN_S = 60.0
 """Minimum time between two announcements of changed problems.
 

@@ -5,14 +5,12 @@ from __future__ import annotations
 import asyncio
 from typing import NamedTuple
 
-from discovery.errors import Refused
-
 
 class ShutdownRequest(NamedTuple):
     """A request to stop the node. `by` and `op_id` identify the operator and the op that caused it, if any."""
 
     reason: str
-    """One of `control_op`, `signal`, `console_exit`, `update`, `refused` and `error`."""
+    """One of `control_op`, `signal`, `console_exit`, `update` and `error`."""
     by: str | None
     op_id: str | None
 
@@ -23,8 +21,6 @@ class Shutdown:
     def __init__(self) -> None:
         self._requested = asyncio.Event()
         self._request: ShutdownRequest | None = None
-        self.refusal: Refused | None = None
-        """The error with which the agent exits after `refuse_start`."""
         self.goodbye_sent = asyncio.Event()
         """Set once the node has announced to its peers that it is leaving."""
 
@@ -33,11 +29,6 @@ class Shutdown:
         if self._request is None:
             self._request = ShutdownRequest(reason, by, op_id)
             self._requested.set()
-
-    def refuse_start(self, refusal: Refused) -> None:
-        """Requests a shutdown because the node may not stay in the mesh that it has just contacted."""
-        self.refusal = refusal
-        self.request_stop("refused")
 
     @property
     def stopping(self) -> bool:

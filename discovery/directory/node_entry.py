@@ -37,7 +37,7 @@ Name = Annotated[str, Meta(max_length=128)]
 class NodeEntry(msgspec.Struct, frozen=True, array_like=True):
     """One node as reported by its publisher.
 
-    Fields are encoded by position, so only append new ones, with a default that suits older senders.
+    Fields are encoded by position, so only append new ones, each with a default.
     """
 
     record: SignedRecord

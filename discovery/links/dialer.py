@@ -16,7 +16,7 @@ import asyncssh
 
 from discovery.errors import LocalError, QuarterdeckError, Refused, RemoteError, Unreachable
 from discovery.identity import Identity, node_id, raw_ed25519
-from discovery.links.frames import one_line
+from discovery.links.frames import ERROR_TEXT_MAX
 from discovery.links.key_proof import BANNER_PREFIX, MEMBER_USERNAME, is_valid_proof, make_proof
 from discovery.links.limits import Limits, Login, LoginKind
 from discovery.links.link import Handler, Link
@@ -35,6 +35,7 @@ from discovery.links.ssh_channel import (
 from discovery.links.tcp_options import set_tcp_options
 from discovery.member import Addr, addr_text
 from discovery.sshkey import fingerprint
+from discovery.text import clean
 from discovery.wording import some_names
 
 logger = logging.getLogger(__name__)
@@ -60,7 +61,7 @@ class _HostKeyClient(asyncssh.SSHClient):
 
     def __init__(self, expect: bytes | None, username: str, mesh_keys: Sequence[bytes]) -> None:
         self._mesh_keys = mesh_keys
-        self.needs_proof = username == MEMBER_USERNAME and bool(mesh_keys)
+        self.needs_proof = username == MEMBER_USERNAME
         self.has_proof = False
         """True if the server has proven that it has one of the mesh keys."""
         self.expect = expect
@@ -86,7 +87,7 @@ class _HostKeyClient(asyncssh.SSHClient):
             return
         banner = _BANNER.match(msg)
         if banner is not None and banner[1] in _REFUSAL_CODES:
-            self.refusal = Refused(banner[1], one_line(banner[2], 300))
+            self.refusal = Refused(banner[1], clean(banner[2][:300]))
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.lost = exc
@@ -136,7 +137,7 @@ async def wait_for_touch(signing: Awaitable[bytes], key_name: str, on_touch_need
 def _key_name(key: Key) -> str:
     """Returns the comment of a key, or else its fingerprint."""
     pair = asyncssh.load_keypairs([key])[0]
-    return one_line(pair.get_comment() or fingerprint(pair.public_data))
+    return clean(pair.get_comment() or fingerprint(pair.public_data))
 
 
 def _with_time_for_touch(
@@ -154,7 +155,7 @@ def _with_time_for_touch(
                 return await wait_for_touch(signing, key_name, on_touch_needed)
         except (OSError, ValueError) as error:
             client.refusal = Refused(
-                "signing", f"{key_name} did not sign: {one_line(str(error) or 'it was not touched')}"
+                "signing", f"{key_name} did not sign: {clean(str(error) or 'it was not touched')}"
             )
             raise ValueError(str(error)) from error
 
@@ -182,7 +183,7 @@ async def dial(
     `expect_pub` is the node's 32-byte host key. None accepts any host key, which is then available in `link.login`.
     `methods` has the handlers for the peer's calls. `sock` is an already connected socket to use.
 
-    With `mesh_keys`, both ends of a member's login must prove one of these keys. For any other login,
+    Both ends of a member's login must prove one of the `mesh_keys`. For any other login,
     `link.login.has_proven_mesh_key` says whether the server did.
 
     With `timeout_per_step`, the timeout restarts after the key exchange and after the login, so that a slow host that
@@ -387,9 +388,14 @@ def _dial_error(error: Exception, peer: str, client: _HostKeyClient, keys: Seque
         case ConnectionRefusedError():
             return Unreachable(f"{peer}: connection refused")
         case asyncssh.ChannelOpenError():
-            return Refused("login", f"{peer} accepts the login, but opens no link: {one_line(error.reason)}")
+            return Refused(
+                "login",
+                f"{peer} accepts the login, but opens no link: {clean(error.reason[:ERROR_TEXT_MAX])}",
+            )
         case asyncssh.Error():
-            return RemoteError(f"{peer} did not respond as a Quarterdeck node: {one_line(reason_of(error))}")
+            return RemoteError(
+                f"{peer} did not respond as a Quarterdeck node: {clean(reason_of(error)[:ERROR_TEXT_MAX])}"
+            )
         case _:
             reason = error.strerror if isinstance(error, OSError) and error.strerror else error
             return Unreachable(f"{peer}: {reason}")

@@ -14,7 +14,9 @@ import msgspec
 from msgspec import Meta
 
 from discovery.errors import QuarterdeckError, Refused, RemoteError, Unreachable
+from discovery.text import clean
 
+ERROR_TEXT_MAX = 500
 LENGTH_BYTES = 4
 ITEM_COST_BYTES = 256
 """Cost of a stream's item besides its bytes, because small items use memory too."""
@@ -122,11 +124,15 @@ def encode_error(error: BaseException) -> dict[str, str | bool]:
     """Encodes a handler's exception as the body of an ERROR frame. Of an unexpected exception, only the type is sent."""
     match error:
         case Refused():
-            return {"kind": "refused", "code": error.code, "text": one_line(error.sentence)}
+            return {"kind": "refused", "code": error.code, "text": clean(error.sentence[:ERROR_TEXT_MAX])}
         case Unreachable():
-            return {"kind": "unreachable", "maybe_arrived": error.maybe_arrived, "text": one_line(str(error))}
+            return {
+                "kind": "unreachable",
+                "maybe_arrived": error.maybe_arrived,
+                "text": clean(str(error)[:ERROR_TEXT_MAX]),
+            }
         case QuarterdeckError():
-            return {"kind": "remote", "text": one_line(str(error))}
+            return {"kind": "remote", "text": clean(str(error)[:ERROR_TEXT_MAX])}
         case _:
             return {"kind": "remote", "text": f"internal error ({type(error).__name__})"}
 
@@ -134,16 +140,11 @@ def encode_error(error: BaseException) -> dict[str, str | bool]:
 def decode_error(body: object) -> QuarterdeckError:
     """Returns the exception for the body of an ERROR frame, whatever the body is."""
     fields = body if isinstance(body, dict) else {}
-    text = one_line(str(fields.get("text", "failed without a message")))
+    text = clean(str(fields.get("text", "failed without a message"))[:ERROR_TEXT_MAX])
     match fields.get("kind"):
         case "refused":
-            return Refused(one_line(str(fields.get("code", "refused")))[:64], text)
+            return Refused(clean(str(fields.get("code", "refused"))[:64]), text)
         case "unreachable":
             return Unreachable(text, maybe_arrived=bool(fields.get("maybe_arrived", True)))
         case _:
             return RemoteError(text)
-
-
-def one_line(text: str, limit: int = 500) -> str:
-    """Returns the text as one line without control characters."""
-    return "".join(char if char.isprintable() else " " for char in text[:limit])

@@ -33,8 +33,6 @@ class Login(msgspec.Struct, frozen=True):
     """True if the signature of a hardware key must show that the user touched it."""
     without: frozenset[str] = frozenset()
     """Features that a session with a stock ssh client doesn't get: `pty`, `agent-forwarding`."""
-    must_prove_mesh_key: bool = False
-    """True if the listener refuses this login without a valid proof of the mesh key."""
     has_proven_mesh_key: bool = False
     """True if the server of a dialled link has sent a valid proof of the mesh key."""
 

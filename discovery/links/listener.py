@@ -399,12 +399,12 @@ class _LoginConnection(asyncssh.SSHServerConnection):
         return True
 
     def _exchange_key_proofs(self, login: Login, client_proof: str) -> bool:
-        """Returns False if the login needs a proof of the mesh key, and lacks one. Otherwise sends this node's proof."""
+        """Returns False for a member's login without a proof of the mesh key. Otherwise sends this node's proof."""
         if login.kind not in ("member", "knock"):
             return True
         mesh_keys = self.listener.mesh_keys()
         is_proven = key_proof.is_valid_proof(client_proof, mesh_keys, "client", self._session_id)
-        if login.must_prove_mesh_key and not is_proven:
+        if login.kind == "member" and not is_proven:
             self._denial_code = key_proof.WRONG_PROOF if client_proof else key_proof.MISSING_PROOF
             return False
         self.send_auth_banner(

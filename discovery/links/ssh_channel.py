@@ -17,10 +17,11 @@ import asyncssh.agent
 from asyncssh.kex import get_kex_algs
 
 from discovery.identity import Identity
-from discovery.links.frames import one_line
 from discovery.links.link import Link
 from discovery.links.tcp_options import TcpTimeout, is_tcp
 from discovery.tcp_info import last_received
+from discovery.text import clean
+from discovery.time_units import DAY_S
 
 logger = logging.getLogger(__name__)
 
@@ -32,7 +33,7 @@ ALGORITHMS: dict[str, Any] = {
     "mac_algs": ["hmac-sha2-256-etm@openssh.com"],
     "compression_algs": ["none"],
     "rekey_bytes": 2**32,
-    "rekey_seconds": 24 * 3600,
+    "rekey_seconds": DAY_S,
     "keepalive_interval": 0,
     "tcp_keepalive": True,
 }
@@ -209,6 +210,6 @@ def reason_of(exc: BaseException | None) -> str:
         case asyncssh.ConnectionLost() | ConnectionError():
             return "connection lost"
         case asyncssh.DisconnectError():
-            return one_line(exc.reason, 80) or "closed by the other side"
+            return clean(exc.reason[:80]) or "closed by the other side"
         case _:
             return type(exc).__name__

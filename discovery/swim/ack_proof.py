@@ -1,7 +1,6 @@
 """Authenticates acks, with the responder's signature or with a MAC under a key that only the two nodes share.
 
-A MAC is a hundred times faster, but only the sender of the ping can verify it, so relayed acks are signed. Versions up
-to 0.2.0 always sign.
+A MAC is a hundred times faster, but only the sender of the ping can verify it, so relayed acks are signed.
 """
 
 from __future__ import annotations
@@ -31,15 +30,15 @@ class AckProofs:
     def create(self, statement: bytes, requester_pub: bytes, ping: Ping) -> bytes:
         """Returns a MAC of `statement` if the ping accepts one and a shared key exists, and a signature otherwise."""
         key = self._key_for(requester_pub) if ping.accepts_mac else None
-        return self._sign(statement) if key is None else _mac(statement, key, ping.mac_bytes)
+        return self._sign(statement) if key is None else _mac(statement, key)
 
     def is_valid(self, statement: bytes, responder_pub: bytes, proof: bytes) -> bool:
         """Returns True if the owner of the public key `responder_pub` has created the proof."""
         key = self._key_for(responder_pub)
-        if key is not None and compare_digest(_mac(statement, key, len(proof)), proof):
+        if key is not None and compare_digest(_mac(statement, key), proof):
             return True
         return self._verify(responder_pub, statement, proof)
 
 
-def _mac(statement: bytes, key: bytes, length: int) -> bytes:
-    return blake2b(statement, key=key).digest()[: max(length, MAC_BYTES)]
+def _mac(statement: bytes, key: bytes) -> bytes:
+    return blake2b(statement, key=key).digest()[:MAC_BYTES]

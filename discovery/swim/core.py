@@ -35,6 +35,8 @@ logger = logging.getLogger(__name__)
 _DIRECT_RECIPIENTS = 5
 """Number of members that get a change of the local record directly, ahead of gossip."""
 _TIMERS_PER_WAKE_MAX = 10_000
+KEPT_OUT_SHOWN_S = 300.0
+"""Time for which an incompatible node counts as running. It repeats its join request about twice a minute."""
 
 
 class Swim:
@@ -42,7 +44,7 @@ class Swim:
 
     `record` is the node's own first record. The caller must already have incremented and persisted its incarnation.
     Times are monotonic seconds that never go back. Outside tests, `rng` must be seeded by the operating system, because
-    nonces come from it.
+    nonces come from it. A node whose record fails `is_compatible` is kept out of the pool.
     """
 
     def __init__(
@@ -55,8 +57,10 @@ class Swim:
         rng: random.Random,
         now: float,
         shared_key: SharedKey | None = None,
+        is_compatible: Callable[[Record], bool] = lambda record: True,
     ) -> None:
         view = self.view = MemberTable(record, sign, verify, config, rng, now)
+        view.is_compatible = is_compatible
         self.config = config
         self._refuter = Refuter(view)
         self._detector = FailureDetector(view, self._refuter)
@@ -85,7 +89,7 @@ class Swim:
         view.timers.set("redial", now + config.redial_interval_s * (0.5 + rng.random()))
         self._message_handlers: dict[type, Callable[[Any, int, Addr, list[bytes]], None]] = {
             wire.Ping: self._prober.on_ping,
-            wire.Ack: self._on_ack,
+            wire.Ack: self._prober.on_ack,
             wire.PingRequest: self._prober.on_ping_request,
             wire.Nack: lambda message, sender, addr, reply: self._prober.on_nack(message, sender),
             wire.Hello: lambda message, sender, addr, reply: self._joiner.on_hello(message, sender, addr),
@@ -156,6 +160,12 @@ class Swim:
         """The markers of members that left or died, by node id. Includes dead members still listed in `members`."""
         return self.view.tombstones
 
+    def kept_out(self, now: float) -> list[Record]:
+        """Returns the records of the incompatible nodes that have recently tried to take part in the pool."""
+        return [
+            record for record, heard_at in self.view.kept_out.values() if now - heard_at < KEPT_OUT_SHOWN_S
+        ]
+
     @property
     def counters(self) -> Counter[str]:
         """Numbers of refused or dropped inputs, by reason code."""
@@ -216,6 +226,8 @@ class Swim:
         is_member = sender in view.members
         reply: list[bytes] = []
         for message in messages:
+            if sender in view.kept_out and type(message) not in _WITH_RECORD:
+                continue  # Its dead notices would make this node refute them again and again.
             if is_member or type(message) not in _MEMBERS_ONLY:
                 self._message_handlers[type(message)](message, sender, addr, reply)
                 is_member = is_member or sender in view.members  # The message may have introduced the sender.
@@ -569,12 +581,6 @@ class Swim:
 
     # message handlers
 
-    def _on_ack(self, message: wire.Ack, sender: int, addr: Addr, reply: list[bytes]) -> None:
-        if message.nonce == self._load_reports.request_nonce:
-            self._load_reports.on_legacy_ack(message, sender)
-        else:
-            self._prober.on_ack(message, sender, addr, reply)
-
     def _on_update(self, message: wire.Update, sender: int, addr: Addr, reply: list[bytes]) -> None:
         view = self.view
         had_tombstone = sender in view.tombstones
@@ -649,6 +655,8 @@ class Swim:
             self.view.effects.append(fx.LeaveDone())
 
 
+_WITH_RECORD = frozenset((wire.Hello, wire.HelloAck, wire.Update))
+"""Message types with which a node that is kept out can show that it has become compatible."""
 _MEMBERS_ONLY = frozenset(
     (wire.Ping, wire.Ack, wire.PingRequest, wire.Nack, wire.Want, wire.Load, wire.Note, wire.GoodbyeAck)
 )

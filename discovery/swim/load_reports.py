@@ -2,9 +2,6 @@
 
 Metrics change constantly, so members are polled only while a user views them: each every few seconds, under a rate
 limit that is independent of the pool's size.
-
-Version 0.1.0 treats a load request as a ping, and its ack contains the metrics. That version also gossips its metrics,
-which are merged here but not rebroadcast.
 """
 
 from __future__ import annotations
@@ -16,7 +13,6 @@ from math import inf
 from discovery import wire
 from discovery.member import Member, Vitals
 from discovery.swim.member_table import MemberTable
-from discovery.swim.probing import ATTEMPT_BITS, NONCE_BITS
 from discovery.token_bucket import TokenBucket
 
 REQUEST_FOR_S = 3.0
@@ -39,8 +35,6 @@ class LoadReports:
         """Stack of the member ids to poll next."""
         self._requests = TokenBucket(REQUESTS_BURST, view.now)
         self._requested_at: dict[int, float] = {}
-        self.request_nonce = -1
-        """Nonce shared by all load requests of this node. A response therefore doesn't prove that the member is alive."""
         self._local_history: deque[int] = deque(maxlen=wire.PAST_SAMPLES)
         self._sampled_at = -inf
         self._response_seq = 0
@@ -106,13 +100,11 @@ class LoadReports:
     def _send_request(self, member: Member) -> None:
         view = self._view
         record = self._view.local.record
-        if self.request_nonce < 0:
-            self.request_nonce = view.rng.getrandbits(NONCE_BITS) << ATTEMPT_BITS
         self._requested_at[member.id] = view.now
         if member.suspect_since is None:
             self.pending.add(member.id)
         ping = wire.Ping(
-            self.request_nonce,
+            0,  # the response repeats no nonce, so it doesn't prove that the member is alive
             member.id,
             record.incarnation,
             record.version,
@@ -154,10 +146,7 @@ class LoadReports:
     # responses
 
     def on_load(self, message: wire.Load) -> None:
-        """Stores a member's load metrics if they are newer than the stored metrics.
-
-        `message` is the response to a poll, or unrequested gossip from version 0.1.0.
-        """
+        """Stores a member's load metrics if they are newer than the stored metrics."""
         view = self._view
         member = view.members.get(message.node)
         if member is None or not member.present or message.incarnation != member.record.incarnation:
@@ -169,13 +158,6 @@ class LoadReports:
             self.pending.discard(message.node)
             if message.past:
                 self.history[message.node] = message.past
-
-    def on_legacy_ack(self, message: wire.Ack, sender: int) -> None:
-        """Merges the response of version 0.1.0 to a load request."""
-        member = self._view.members.get(sender)
-        if member is not None and message.node == sender:
-            self._view.set_vitals(member, message.vitals)
-            self.pending.discard(sender)
 
     def forget(self, node: int) -> None:
         """Discards the load history and the pending request of a member that was removed from the pool."""

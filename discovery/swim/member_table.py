@@ -14,6 +14,7 @@ from zlib import crc32
 import msgspec
 
 from discovery import wire
+from discovery.bounded_dict import BoundedDict
 from discovery.errors import RemoteError
 from discovery.lifecycle import Evidence, State
 from discovery.member import (
@@ -24,6 +25,7 @@ from discovery.member import (
     Vitals,
     open_record,
     seal_record,
+    supersedes,
     truncate_to_fit,
 )
 from discovery.swim import effects as fx
@@ -43,6 +45,7 @@ RTT_SMOOTHING = 8
 """Inverse weight of a new sample in a moving average of round-trip times."""
 _MAX_ADDRS_TRIED = 4
 _TOMBSTONE_ACCUSATIONS_MAX = 8
+_KEPT_OUT_MAX = 1_000
 _TOMBSTONE_SWEEP_S = 60.0
 """Minimum interval between two scans for expired tombstones."""
 _CACHE_MIN = 16
@@ -156,6 +159,9 @@ class MemberTable:
         self.delegate: Delegate | None = None
         self.admits: Callable[[int], bool] = lambda node: True
         """Returns False for a node whose records are refused."""
+        self.is_compatible: Callable[[Record], bool] = lambda record: True
+        self.kept_out = BoundedDict[int, tuple[Record, float]](_KEPT_OUT_MAX)
+        """The last incompatible record that each node has sent about itself, with its arrival time."""
         self.on_own_record: Callable[[Record], None] = lambda record: None
         self.on_record_updated: Callable[[Member, bool], None] = lambda member, is_new_incarnation: None
         self.on_member_removed: Callable[[int], None] = lambda node: None
@@ -402,7 +408,27 @@ class MemberTable:
         if pinned is not None and pinned.pub != record.pub:
             self.count("second_key", sender, addr)
             return None
+        # This node refutes a record of its own past, whichever version made that record.
+        if node != self.id and not self.is_compatible(record):
+            # A forwarded record may be from before the node's upgrade.
+            if sender == node:
+                self._keep_out(record, addr)
+            return None
         return record
+
+    def _keep_out(self, record: Record, addr: Addr | None) -> None:
+        """Notes that an incompatible node is running, and removes the member that it was before its restart.
+
+        That member would otherwise stay alive, because its new process responds to probes.
+        """
+        node = record.id
+        member = self.members.get(node)
+        if member is not None:
+            if member.present and not supersedes(record, member.record):
+                return  # a delayed datagram, or a copy of the member's disk
+            self.expel(node)
+        self.count("incompatible", node, addr)
+        self.kept_out[node] = (record, self.now)
 
     def _current_record(self, node: int) -> Record | None:
         """Returns the stored record of this node, a member or a tombstone, or None for an unknown id."""
@@ -449,6 +475,7 @@ class MemberTable:
     def _apply_record(self, record: Record, signed: SignedRecord, member: Member | None) -> None:
         self.changed_at = self.now
         self.tombstones.pop(record.id, None)
+        self.kept_out.pop(record.id, None)
         if member is None:
             self._add_member(record, signed)
         else:

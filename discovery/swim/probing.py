@@ -224,7 +224,6 @@ class Prober:
                 self.view.hash,
                 local.vitals,
                 accepts_mac=accepts_mac,
-                mac_bytes=wire.MAC_BYTES,
             )
         )
 

@@ -7,6 +7,8 @@ from typing import Any
 
 import msgspec
 
+from discovery.time_units import DAY_S, HOUR_S
+
 
 class SwimConfig(msgspec.Struct, frozen=True, kw_only=True):
     """Settings with the defaults of a LAN; the other presets list only their differences."""
@@ -42,14 +44,14 @@ class SwimConfig(msgspec.Struct, frozen=True, kw_only=True):
     """Number of members to which a link stays open, to detect their exit at once."""
     dead_shown_s: float = 60.0
     """Time for which a Dead member stays listed before it is evicted."""
-    tombstone_s: float = 86_400.0
+    tombstone_s: float = DAY_S
     leave_wait_s: float = 0.3
     leave_resend_s: float = 0.08
     leave_acks: int = 3
     refute_spacing_s: float = 0.2
     """Minimum time between two refutations, so that accusers can't make a node write its incarnation to disk more
     often."""
-    update_deadline_max_s: float = 3_600.0
+    update_deadline_max_s: float = HOUR_S
     max_body_bytes: int = 1_140
     max_members: int = 10_000
     max_tombstones: int = 10_000

@@ -30,7 +30,7 @@ def test_only_addresses_of_the_internet_are_public() -> None:
     [
         (member("10.0.0.2", "10.0.0.2", HOME), True, False),
         (member("10.0.0.2", "", CAFE), True, True),
-        (member("10.0.0.2", "192.0.2.130"), True, True),  # 0.3.0
+        (member("10.0.0.2", "192.0.2.130"), True, True),
         (member("10.0.0.2", "10.0.0.2"), False, False),
         (member("10.0.0.2", "2001:db8::1"), False, False),
         (member("198.51.100.13", "198.51.100.14"), False, False),

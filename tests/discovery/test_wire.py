@@ -69,9 +69,9 @@ def test_fields_added_by_a_newer_sender_are_ignored() -> None:
     assert wire.decode(body(newer)) == ([wire.DeadNotice(1, 2)], {})
 
 
-def test_fields_an_older_sender_does_not_know_have_their_defaults() -> None:
-    older = msgspec.msgpack.decode(wire.encode(wire.Ping(1, 2, 3, 4)))[:5]
-    assert wire.decode(body(older)) == ([wire.Ping(1, 2, 3, 4, 0, None)], {})
+def test_omitted_fields_have_their_defaults() -> None:
+    short = msgspec.msgpack.decode(wire.encode(wire.Ping(1, 2, 3, 4)))[:5]
+    assert wire.decode(body(short)) == ([wire.Ping(1, 2, 3, 4, 0, None)], {})
 
 
 @pytest.mark.parametrize(

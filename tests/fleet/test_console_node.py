@@ -8,7 +8,6 @@ import json
 import subprocess
 from collections.abc import Iterator
 from dataclasses import dataclass
-from pathlib import Path
 
 import pytest
 
@@ -19,9 +18,7 @@ from agent.process.home.hanging import kill_and_restart
 from discovery.errors import LocalError, Refused
 from tests.fleet.harness import Fleet
 from tests.fleet.test_ssh_console import ssh_command
-from tests.fleet.test_upgrade import released_agent
 from tests.needs import needs
-from tests.stored.releases import code_of
 from tests.waiting import wait_until
 from tui.client.attach import attach
 from tui.client.console_node import ConsoleNode
@@ -275,18 +272,3 @@ def test_hung_node_is_not_restarted_without_its_console(desk: Desk) -> None:
     with pytest.raises(LocalError, match="close the console that started it"):
         kill_and_restart(desk.entry(), desk.node.log)
     assert desk.entry().alive()
-
-
-def test_older_host_takes_the_daemons_that_the_node_leaves(fleet: Fleet, tmp_path: Path) -> None:
-    """With eight daemons, some rank the console first."""
-    names = [f"daemon-{number}" for number in range(8)]
-    entries = [f'[[daemon]]\nname = "{name}"\ncommand = ["sleep", "1000"]\non = "node=*"\n' for name in names]
-    (fleet.home / "spec.toml").write_text("".join(entries))
-    old = released_agent(fleet, "web", code_of("0.5.0", tmp_path / "code")).start()
-    old.wait("node.ready")
-    with open_console(fleet) as desk:
-        old.wait("node.joined", node=desk.name)
-        assert desk.qd("apply HOME/spec.toml --yes").returncode == 0
-        for name in names:
-            old.wait("daemon.started", daemon=name)
-        assert desk.qd("run CONSOLE -- true").returncode == 4

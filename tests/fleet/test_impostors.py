@@ -17,15 +17,13 @@ from agent.process.home import Home, read_identity, read_secret
 from discovery import wire
 from discovery.errors import QuarterdeckError
 from discovery.identity import Identity, id_text, node_id, openssh_pub, verify
-from discovery.levels import LEVEL
 from discovery.lifecycle import State
 from discovery.links import Listener, Login, SocketStream, dial, splice
 from discovery.member import Record, addr_text
 from discovery.swim import Swim, SwimConfig
 from discovery.udp_mux import bind_pair
+from discovery.versions import LEVEL
 from tests.fleet.harness import closed_port
-from tests.fleet.test_upgrade import released_agent
-from tests.stored.releases import code_of, releases_to_run
 from tests.waiting import DEFAULT_WAIT_S, async_wait_until
 from tui.client import nearby_agents
 from tui.client.any_host import HostsUnreachable, attach_any
@@ -64,7 +62,8 @@ class Impostor:
     def authorise(self, key_line, username, peer):
         self.logins.append(username.partition(":")[0])
         pub = openssh_pub(key_line)
-        return Login("member", node_id(pub), pub, "", None, key_line)
+        # The listener demands no proof of the mesh key for this kind.
+        return Login("knock", node_id(pub), pub, "", None, key_line)
 
     async def knock(self, link, request):
         sender = int.from_bytes(request["node"], "big")
@@ -269,12 +268,8 @@ async def tcp_forwarder(target):
             await asyncio.gather(*tasks, return_exceptions=True)
 
 
-@pytest.mark.parametrize("version", ["current", *releases_to_run("0.2.0")])
-def test_real_member_is_joined_over_tcp_alone(fleet, tmp_path, version):
-    if version == "current":
-        seed = fleet.agent("seed")
-    else:
-        seed = released_agent(fleet, "seed", code_of(version, tmp_path / "code"))
+def test_real_member_is_joined_over_tcp_alone(fleet):
+    seed = fleet.agent("seed")
     seed.start().wait("node.ready")
     seed_addr = fleet.entry(seed).host_port
     # Without its run file, the seed can be found only through the forwarder.

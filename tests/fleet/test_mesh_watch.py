@@ -18,7 +18,6 @@ from tests.fleet.alert_receiver import AlertReceiver
 from tests.fleet.harness import Agent, Fleet
 from tests.fleet.test_unwatched import add_contact, apply
 from tests.nats_server import NatsServer
-from tests.stored import releases
 from tests.waiting import wait_until
 from tui.client.client import Client
 from tui.keys.signers import find_signer
@@ -45,16 +44,13 @@ class Sites:
         self.backbone = ""
         """A NATS URL, or else the address of the first gateway."""
 
-    def start(self, mesh: str, name: str, kind: str, code: Path | None = None) -> Agent:
+    def start(self, mesh: str, name: str, kind: str) -> Agent:
         if mesh not in self.homes:
             self._add_home(mesh)
         fleet = self.homes[mesh]
         peers = [agent for agent in fleet.agents.values() if agent.running]
         flags = ("--backbone", self.backbone) if self.backbone and kind != "compute" else ()
         agent = fleet.agent(name, *flags, mesh=mesh, kind=kind, join=next(iter(peers), None))
-        if code is not None:
-            agent.argv[:1] = releases.argv("agent.cli")
-            agent.env["PYTHONPATH"] = str(code)
         fleet.converged([*peers, agent.start()])
         if kind == "gateway" and not self.backbone:
             self.backbone = fleet.addr(agent)
@@ -235,37 +231,3 @@ def test_loss_of_the_own_way_to_the_backbone_is_no_outage(sites: Sites, lost: st
         cut_power(shop)
     lab = sites.homes["lab"]
     wait_until(lambda: "mesh down" in [row["name"] for row in lab.qd_json("alerts")], "the alert", 60)
-
-
-@pytest.mark.soak
-@pytest.mark.parametrize("backbone", ["pool", "nats"])
-def test_upgraded_host_watches_old_meshes_through_an_old_gateway(sites: Sites, backbone: str) -> None:
-    old = releases.code_of("0.5.0", sites.folder / "code")
-    if backbone == "nats":
-        sites.backbone = sites.stack.enter_context(NatsServer(sites.folder)).url
-    sender = sites.start("lab", "sender", "compute")
-    phone = sites.phone(more_rules='when = "meshes expired:yes"\n')
-    gate = sites.start("lab", "gate", "gateway", old)
-    others = [sites.start("shop", "shop-1", "gateway", old), sites.start("barn", "barn-1", "gateway")]
-    for mesh in ("shop", "barn"):
-        sender.wait("mesh.seen", mesh=mesh)
-
-    cut_power(*others)
-    assert phone.wait("qd meshes forget")["title"].count(",") == 1
-    sites.forget(sender, "barn")
-    others[0].start()
-    phone.wait("mesh shop is back", "over")
-    phone.wait("barn is no longer watched", "over")
-    assert len(phone.received) == 3
-    assert not gate.of("node.defect")
-
-
-@pytest.mark.soak
-def test_rule_named_mesh_down_that_0_5_0_stored_gets_no_receivers(sites: Sites) -> None:
-    old = releases.code_of("0.5.0", sites.folder / "code")
-    host = sites.start("lab", "a", "compute", old)
-    sites.phone(more_rules='when = "fleet state:alive"\n')
-    host.stop()
-    sites.start("lab", "a", "compute").wait("alert.firing")
-    (alert,) = sites.homes["lab"].qd_json("alerts")
-    assert (alert["name"], alert["to"]) == ("mesh down", [])

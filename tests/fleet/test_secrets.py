@@ -11,8 +11,6 @@ import pytest
 
 from tests.fleet.alert_receiver import AlertReceiver
 from tests.fleet.harness import BIN, Agent, Fleet
-from tests.fleet.test_upgrade import released_agent
-from tests.stored.releases import code_of
 from tests.waiting import eventually, wait_until
 
 pytestmark = pytest.mark.fleet
@@ -161,19 +159,6 @@ def test_wrong_input_gets_one_line_and_changes_nothing(fleet: Fleet, tmp_path: P
     doctor = fleet.qd("doctor")
     assert "phone: the last attempt failed" in doctor.stdout
     assert doctor.returncode == 1 and "hook, line 1: " in doctor.stdout and "%2F" in doctor.stdout
-
-
-@pytest.mark.soak
-def test_living_host_of_0_3_0_refuses_contacts_secrets_and_their_key_in_a_spec(
-    fleet: Fleet, tmp_path: Path
-) -> None:
-    new = fleet.agent("new").start()
-    fleet.converged([new, released_agent(fleet, "old", code_of("0.3.0", tmp_path)).start()])
-    for via in ("new", "old"):
-        refused = fleet.qd("contacts", "add", "phone", "json://127.0.0.1:9/", "--no-test", "--via", via)
-        assert refused.returncode == 1 and "old runs an older version" in refused.stderr
-        assert b"old_build" in set_secret(fleet, "db", b"x", "--via", via).stderr
-    assert "old_build" in apply_daemon(fleet, tmp_path).stderr and values_on(new) == set()
 
 
 def test_secret_that_a_daemon_prints_is_masked_in_its_failures(fleet: Fleet, tmp_path_factory) -> None:

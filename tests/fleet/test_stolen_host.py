@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import json
 import signal
-from pathlib import Path
 
 import pytest
 
@@ -27,8 +25,6 @@ from tests.fleet.machines import (
 )
 from tests.fleet.terminal import Terminal
 from tests.fleet.theft import accepted_logins, assert_locked_out, assert_new_secret_stays_with, mesh_keys
-from tests.stored.deployed import open_deployed
-from tests.stored.releases import code_of
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.fleet
@@ -222,53 +218,6 @@ def test_terminal_shows_the_hosts_and_sends_nothing_without_a_yes(site: Site) ->
     assert "LEFT 0" in screen
     assert "gave a new mesh key to web-1\n" in screen
     assert_locked_out([stolen, unconfirmed], [web_1.own])
-
-
-def test_older_host_is_named_and_a_repeat_after_its_upgrade_completes(tmp_path: Path) -> None:
-    with open_deployed("0.6.0", tmp_path) as mesh:
-        mesh.start("web-1")
-        mesh.start("web-2", "web-3", code=code_of("0.6.0", tmp_path / "code"))
-        desk = mesh.fleets["desk"]
-        stolen_key = mesh.keys["root@web-3"]
-        words = ("forget", "web-3", "--stolen", "--via", mesh.address("web-1"))
-
-        # 0.6.0 doesn't report which key a host stores, so the command asks.
-        argv = [str(BIN / "qd"), "--home", str(desk.home), *words]
-        with Terminal(argv, desk.env) as terminal:
-            terminal.shows("web-3 never reported", "which of them were stored on web-3?")
-            terminal.keys("C-u", fingerprint(stolen_key), "Enter")
-            terminal.shows(f"revoke {fingerprint(stolen_key)}", "continue?")
-            terminal.keys("y", "Enter")
-            screen = terminal.shows("LEFT ")
-        assert "LEFT 1" in screen
-        assert "incomplete: web-2" in screen
-
-        del mesh.agents["web-3"]  # it keeps running, but the others are no longer expected to see it
-        mesh.start("web-2")
-        done = desk.qd(*words, "--yes", timeout_s=180)
-
-        assert done.returncode == 0, done.stdout + done.stderr
-        remaining = [mesh.agents["web-1"], mesh.agents["web-2"]]
-        wait_for_members(*remaining)
-        node_key = mesh.homes["web-3"] / "state" / "lab" / "web-3" / "identity_ed25519"
-        for host in remaining:
-            assert role_at(host, stolen_key) is None
-            assert role_at(host, node_key, "member") is None
-
-
-def test_mesh_of_older_hosts_revokes_the_key_and_asks_for_an_upgrade(tmp_path: Path) -> None:
-    with open_deployed("0.6.0", tmp_path) as mesh:
-        mesh.start("web-1", "web-2", code=code_of("0.6.0", tmp_path / "code"))
-        stolen_key = mesh.keys["root@web-1"]
-        assert role_at(mesh.agents["web-2"], stolen_key) == "admin"
-        flags = ("--stolen", "--yes", "--json", "--via", mesh.address("web-1"))
-
-        done = mesh.qd("desk", "operators", "revoke", fingerprint(stolen_key), *flags)
-
-        assert done.returncode == 1, done.stderr
-        assert "incomplete: web-1, web-2" in done.stderr
-        assert json.loads(done.stdout)["hosts"] == []
-        wait_for_role([mesh.agents["web-2"]], stolen_key, None)
 
 
 def test_plan_shows_a_key_that_the_stolen_host_hides(site: Site) -> None:

@@ -24,11 +24,8 @@ from tests.fleet.machines import (
     wait_for_members,
     wait_for_role,
 )
-from tests.fleet.test_upgrade import released_agent
-from tests.stored.releases import code_of
 from tests.waiting import wait_until
 from tui.client.any_host import attach_any
-from tui.client.witnesses import Votes
 from tui.deploy.membership import MeshMembership
 from tui.keys.known_agents import KnownAgents
 from tui.keys.known_hosts import KnownHosts
@@ -217,24 +214,6 @@ def test_silent_witness_causes_a_warning_but_does_not_block_a_secret(site: Site,
     assert done.returncode == 0
     assert "web-1: used without verification, because web-2 can't be asked" in done.stderr
     assert web_1.has_secret(VALUE)
-
-
-def test_host_of_0_6_0_is_accepted_and_has_no_vote(site: Site, tmp_path) -> None:
-    (web_1,) = site.deploy("web-1")
-    older = site.enrol("older")
-    agent = released_agent(older, "older", code_of("0.6.0", tmp_path / "code"))
-    agent.argv += ["--join", address(web_1.own)]
-    agent.start()
-    wait_for_members(web_1.own, older.own)
-    site.remember(older.own)
-
-    async def votes_on(name):
-        hosts = [host for host in KnownHosts(site.desk.files).of(MESH) if host.name == name]
-        async with await attach_any(site.desk.files, hosts, None) as client:
-            return await client.witnesses.collect_votes()
-
-    assert asyncio.run(votes_on("older")) == Votes(accepting=["older", "web-1"])
-    assert asyncio.run(votes_on("web-1")) == Votes(accepting=["web-1"])
 
 
 def test_host_that_only_another_mesh_reports_needs_the_mesh_key_or_via(site: Site) -> None:

@@ -33,8 +33,6 @@ class Side:
     """One node's part: what its process knows of the lease, and what outlives the process."""
 
     lease: Lease | None = None
-    old: bool = False
-    """Of a build that knows nothing of nodes that stand in."""
     epoch: int = 0
     """On its disk."""
     candidates: dict[int, str] = field(default_factory=dict)
@@ -47,8 +45,6 @@ class Side:
 
     def merge_note(self, note: wire.Note, sender: int, now: float) -> bool:
         assert self.lease is not None and note.subject == MESH
-        if note.topic == STAND_IN_TOPIC and self.old:
-            return False
         return self.lease.merge_claim(note.body, note.age_ms / 1000, sender, now)
 
     def local_notes(self, now: float) -> list[wire.Note]:
@@ -140,9 +136,7 @@ class LeaseNet(Net):
         may = {
             member.id: member.record.kind
             for member in (node.swim.local, *node.swim.members.values())
-            if member.present
-            and member.state is not State.UPDATING
-            and (member.record.kind in CANDIDATES or not (side.old or self.side(self.by_id[member.id]).old))
+            if member.present and member.state is not State.UPDATING
         }
         if (may, lease.last_holder) != (side.candidates, side.holder):
             side.candidates, side.holder = may, lease.last_holder

@@ -362,20 +362,3 @@ def test_a_large_mesh_without_gateways_tells_a_few_of_each_renewal() -> None:
     assert net.run_until(net.one_holder, 12), net.report()
     net.run(20)
     assert sum(net.lease(node).candidate for node in net.nodes) <= 4
-
-
-@pytest.mark.parametrize("old_kind", ["gateway", "compute"])
-def test_nodes_of_older_version_get_no_stand_in_claims(old_kind: str) -> None:
-    net = LeaseNet(4)
-    for i in range(5):
-        node = net.add(start=False)
-        net.side(node).old = i < 2
-        net.start(node, (0,) if i else (), kind=old_kind if i == 0 else "compute")
-    net.run(60)
-    for node in net.nodes[:2]:
-        holders = [reported.holder for reported in net.side(node).reported]
-        assert holders == ([net.nodes[0].id] if old_kind == "gateway" else [])
-    new = {net.lease(node).holder for node in net.nodes[2:]}
-    assert len(new) == 1 and None not in new
-    if old_kind == "gateway":
-        assert new == {net.nodes[0].id}

@@ -22,15 +22,14 @@ from agent.mesh.admission.key_replacement import replace_operator_key
 from agent.process.home import Home, make_identity, read_identity
 from agent.process.home.own_keys import key_fingerprint, public_file
 from discovery.errors import Refused, Unreachable
-from discovery.levels import LOCK_OUTS, supports
 from discovery.rpc import Empty
 from discovery.sshkey import blob_of
 from tui.client.all_nodes import list_all_nodes
 from tui.client.any_host import Origin, attach_any
 from tui.client.client import Client
 from tui.client.mesh_dialer import MeshDialer
-from tui.client.nearby_agents import hosts_of
 from tui.exit_codes import TIMED_OUT, Fail
+from tui.keys.known_hosts import KnownHosts
 from tui.keys.signers import KeySigner, choose_signer
 from tui.ops.mesh_keys import POLL_EVERY_S, fetch_rotated_key
 from tui.ops.op_result import SUCCESS_RESULTS, OpResult
@@ -102,7 +101,7 @@ class LockOutSession:
         scope = self.scope
         if scope.mesh is None or scope.via is not None:
             return None
-        known_hosts = hosts_of(scope.home, scope.mesh)
+        known_hosts = KnownHosts(scope.home).of(scope.mesh)
         trusted = [host for host in known_hosts if not self._is_stolen(host.name, host.id)]
         if len(trusted) in (0, len(known_hosts)):
             return None
@@ -116,7 +115,7 @@ class LockOutSession:
             return None
 
     async def _connect_elsewhere(self, client: Client) -> Client | None:
-        """Connects to another host if the node behind `client` is stolen, too old, or excluded by `use_one_of`.
+        """Connects to another host if the node behind `client` is stolen, or excluded by `use_one_of`.
 
         Returns None if the current node is suitable, or if there is no better host.
         """
@@ -127,18 +126,11 @@ class LockOutSession:
         if self._hosts:
             is_chosen = client.id in {host.id for host in self._hosts}
             return None if is_chosen else await dialer.connect_to_one_of(mesh, self._hosts)
-        is_stolen = self._is_stolen(client.name, client.id)
-        if not is_stolen and supports(client.hello, LOCK_OUTS):
+        if not self._is_stolen(client.name, client.id):
             return None
-        others = await self._trusted_running_hosts(client, mesh)
-        candidates = [row for row in others if supports(row.data, LOCK_OUTS)]
-        if not candidates and is_stolen:
-            candidates = others  # An outdated host is still better than a stolen one.
-        return await dialer.connect_to_one_of(mesh, candidates) if candidates else None
-
-    async def _trusted_running_hosts(self, client: Client, mesh: str) -> list[ListedNode]:
         running = [row for row in await client.nodes(mesh) if row.is_host and row.is_up]
-        return [row for row in running if not self._is_stolen(row.name, row.id)]
+        trusted = [row for row in running if not self._is_stolen(row.name, row.id)]
+        return await dialer.connect_to_one_of(mesh, trusted) if trusted else None
 
     def _is_stolen(self, name: str, node_id: str) -> bool:
         return name in self._stolen_names or node_id in self._stolen_names
@@ -253,6 +245,12 @@ class LockOutSession:
     ) -> None:
         save_for_rebuild(self.scope.home, str(self.scope.mesh), key, keys, await self.signer(), op_id)
 
+    async def lock_out(self, hosts: Collection[str], stolen: Collection[str]) -> str:
+        """Makes `hosts` expel all other nodes, and admit none until the mesh key is replaced. Returns the op id."""
+        result = await self._send("lock_out", {"hosts": sorted(hosts), "stolen": sorted(stolen)})
+        _require_done(result, "locking out")
+        return result["op_id"]
+
     async def replace_mesh_key(self, hosts: Collection[str], stolen: Collection[str]) -> set[str]:
         """Locks out all nodes except `hosts`, and gives those hosts a new mesh key.
 
@@ -273,14 +271,11 @@ class LockOutSession:
         return remaining & await self._running_nodes()
 
     async def _lock_out_and_rotate(self, hosts: Collection[str], stolen: Collection[str]) -> None:
-        locked = await self._send("lock_out", {"hosts": sorted(hosts), "stolen": sorted(stolen)})
-        _require_done(locked, "locking out")
+        op_id = await self.lock_out(hosts, stolen)
         current = (await (await self.client()).ask(KEYS, Empty()))["generation"]
         unfinished = current % GENERATIONS_PER_ROTATION
         generation = current + unfinished + GENERATIONS_PER_ROTATION
-        finished = await self._send(
-            "finish_lock_out", {"lock_out": locked["op_id"], "generation": generation}
-        )
+        finished = await self._send("finish_lock_out", {"lock_out": op_id, "generation": generation})
         _require_done(finished, "replacing the mesh key")
         await self._wait_until_retired(generation)
 

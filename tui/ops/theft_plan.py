@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from agent.core.lists.nodes import ListedNode
 from agent.core.lists.operators import OWN, ListedOperator, roster_lines
 from agent.mesh.access.key_policy import has_admin
-from discovery.levels import LOCK_OUTS, supports
+from discovery import versions
 from tui.ops.revocation import granted_keys
 
 
@@ -59,14 +59,11 @@ class TheftPlan:
     """Hosts that get the new mesh key although they store a stolen key, because no other host is running."""
 
     @property
-    def older(self) -> list[ListedNode]:
-        """The hosts that get the new mesh key, but whose agent is too old to lock out stolen nodes."""
-        return [host for host in self.hosts if not supports(host.data, LOCK_OUTS)]
-
-    @property
-    def coordinators(self) -> list[ListedNode]:
-        """The hosts that get the new mesh key, and whose agent is new enough to lock out stolen nodes."""
-        return [host for host in self.hosts if supports(host.data, LOCK_OUTS)]
+    def to_upgrade(self) -> list[ListedNode]:
+        """The hosts that must finish an upgrade before the mesh key can be replaced."""
+        others = [host for host in self.hosts if not versions.runs_this_version(host.data)]
+        # Hosts that all run the previous version replace the key among themselves.
+        return others if len(others) < len(self.hosts) else []
 
 
 def plan_theft(

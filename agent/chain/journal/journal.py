@@ -42,7 +42,6 @@ TAKEN_ON = "taken_on"
 LAST_PORT = "last_port"
 START_MS = "start_ms"
 HANDOVER = "handover"
-REMEMBERED = "remembered"
 PEERS = "met"
 TAGS = "tags"
 

@@ -39,7 +39,7 @@ class JoinBundle(msgspec.Struct, frozen=True, kw_only=True):
     """The identity key of the mesh, in OpenSSH format."""
     backbone: bytes | None
     operators: list[str]
-    """Always empty, and ignored. Versions up to 0.6.0 sent the inviter's `authorized_operators`, and require the key."""
+    """Always empty, and ignored. The previous release requires the key."""
     seeds: list[tuple[str, int]]
     """Last known addresses of members."""
     genesis: str = ""
@@ -77,6 +77,16 @@ class LockOutStatus(msgspec.Struct, frozen=True):
     """Generation of the node's key ring."""
 
 
+class KeptOutNode(msgspec.Struct, frozen=True):
+    id: int
+    name: Annotated[str, Meta(max_length=128)]
+    is_host: bool
+
+
+class KeptOutNodes(msgspec.Struct, frozen=True):
+    nodes: list[KeptOutNode]
+
+
 class MeshKeyProof(msgspec.Struct, frozen=True):
     proof: Proof
 
@@ -104,6 +114,8 @@ KEYS = Method("keys", Empty, KeysResponse)
 """Returns the progress of the key rotation, as this node knows it."""
 OWN_LOCK_OUT = Method("own_lock_out", Empty, LockOutStatus)
 """Confirms to another member that this node enforces a lock-out."""
+OWN_KEPT_OUT = Method("own_kept_out", Empty, KeptOutNodes)
+"""Returns the agents that have recently contacted this node, but are too old to be members."""
 PROVE_MESH_KEY = Method("prove_mesh_key", Empty, MeshKeyProof)
 """Returns a proof of this node's mesh keys, which is valid only for the caller's SSH session."""
 VOUCH = Method("vouch", VouchRequest, VouchResponse)

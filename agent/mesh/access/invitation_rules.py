@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 
-from agent.chain.admin.admin_state import AdminState
 from agent.core.ops.message import role_suffices
 from agent.mesh.access.authority import Authority
 from agent.mesh.admission.invitations import Invitation, key_checksum
@@ -26,12 +25,10 @@ class InvitationRules:
     def __init__(
         self,
         authority: Authority,
-        state: Callable[[], AdminState],
         ring: Callable[[], Ring],
         is_locking_out: Callable[[], bool],
     ) -> None:
         self._authority = authority
-        self._state = state
         self._ring = ring
         self._is_locking_out = is_locking_out
 
@@ -43,23 +40,13 @@ class InvitationRules:
         """Returns the reason why an invitation no longer works, or None if it works."""
         if self._is_locking_out():
             return "the mesh admits no host while a stolen machine is being locked out"
-        if not self._has_valid_key(invitation):
+        if invitation.mesh_key not in map(key_checksum, self._ring().secrets()):
             return "the mesh key was replaced after it was issued"
         if not self._has_valid_author(invitation):
             return "the key that issued it is no longer an admin"
         return None
 
-    def _has_valid_key(self, invitation: Invitation) -> bool:
-        ring = self._ring()
-        if invitation.mesh_key is None:  # issued by a version up to 0.6.0, under an unknown key
-            return ring.generation == 0
-        return invitation.mesh_key in map(key_checksum, ring.secrets())
-
     def _has_valid_author(self, invitation: Invitation) -> bool:
-        if invitation.author is None:
-            # Versions up to 0.6.0 didn't store the author, so any later revocation may be the author's.
-            revocations = self._state().cuts.values()
-            return all(revocation.at.wall_ms < invitation.made_ms for revocation in revocations)
         try:
             author = self._authority.authorize_replicated(invitation.author, wall_ms())
             return role_suffices(author.role, "admin")

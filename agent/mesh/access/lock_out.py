@@ -7,7 +7,7 @@ signed commands:
 2. `finish_lock_out` replaces the mesh key, once every remaining host has confirmed the first step.
 
 A host admits other nodes again when its old keys have retired. Only a node with the new key can then introduce itself. A
-stolen node is never admitted again, because the thief can pose as that node to `qd` and to older agents.
+stolen node is never admitted again, because the thief can pose as that node to `qd`.
 """
 
 from __future__ import annotations
@@ -25,7 +25,6 @@ from agent.mesh.network.router import Router
 from discovery.errors import Refused
 from discovery.gossip_pool import GossipPool
 from discovery.identity import id_text
-from discovery.levels import LOCK_OUTS, supports
 from discovery.links import Handler, Link
 from discovery.member import Member
 from discovery.rpc import Empty
@@ -150,11 +149,10 @@ class LockOutGuard:
             if host == self._own_id:
                 continue
             node = int(host, 16)
-            if node not in present:
-                absent_names.append(self._name_of(node))
-            # An older host can't confirm. `qd` names that host, and recommends an upgrade.
-            elif supports(present[node].record, LOCK_OUTS):
+            if node in present:
                 members.append(present[node])
+            else:
+                absent_names.append(self._name_of(node))
 
         confirmed = await self._request_confirmations(members, op_id, generation)
         return absent_names + [member.record.name for member in members if member.id not in confirmed]

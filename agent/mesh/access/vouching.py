@@ -12,11 +12,9 @@ from collections.abc import Callable, Sequence
 from agent.core.api.admission import PROVE_MESH_KEY, VOUCH, MeshKeyProof, VouchRequest, VouchResponse
 from discovery.errors import Refused
 from discovery.identity import id_text
-from discovery.levels import PROVEN_LOGINS, supports
 from discovery.links import Handler, Link
 from discovery.links.key_proof import is_valid_proof, make_proof
 from discovery.rpc import Empty
-from discovery.swim import Swim
 
 logger = logging.getLogger(__name__)
 
@@ -24,10 +22,7 @@ logger = logging.getLogger(__name__)
 class Vouching:
     """Proves this node's mesh key to a client, and checks the proofs that clients got from other nodes."""
 
-    def __init__(
-        self, swim: Swim, mesh_keys: Callable[[], Sequence[bytes]], admits: Callable[[int], bool]
-    ) -> None:
-        self._swim = swim
+    def __init__(self, mesh_keys: Callable[[], Sequence[bytes]], admits: Callable[[int], bool]) -> None:
         self._mesh_keys = mesh_keys
         self._admits = admits
 
@@ -42,14 +37,7 @@ class Vouching:
 
     async def _serve_vouch(self, link: Link, request: VouchRequest) -> VouchResponse:
         node = int.from_bytes(request.node, "big")
-        is_member = self._is_member(node, request.session_id, request.proof)
+        has_proof = is_valid_proof(request.proof, self._mesh_keys(), "server", request.session_id)
+        is_member = self._admits(node) and has_proof
         logger.debug("node %s: vouching for it: %s", id_text(node), is_member)
         return VouchResponse(is_member)
-
-    def _is_member(self, node: int, session_id: bytes, proof: str) -> bool:
-        if not self._admits(node):
-            return False
-        member = self._swim.members.get(node)
-        if member is not None and not supports(member.record, PROVEN_LOGINS):
-            return True  # as in every login, the node key identifies an older member
-        return is_valid_proof(proof, self._mesh_keys(), "server", session_id)

@@ -33,12 +33,12 @@ from agent.process.home import (
     write_editable_file,
     write_private,
 )
-from agent.process.host_text import host_text
-from agent.process.system.textfiles import decode_text
+from agent.process.system.textfiles import read_editable_file
 from discovery.errors import LocalError, Refused
 from discovery.identity import Identity, check_mesh, openssh_line, verify
 from discovery.member import Addr, addr_text
 from discovery.sshkey import pub_fingerprint
+from discovery.text import os_text
 
 
 class BootstrapPlan(msgspec.Struct, frozen=True):
@@ -111,7 +111,7 @@ def create_mesh(
 def add_operator(home: Home, key_line: str, role: str, comment: str) -> bool:
     """Adds a key to this machine's `authorized_operators`. Returns False if the file already lists the key."""
     path = home.operators_file
-    text = decode_text(path.read_bytes(), "surrogateescape") if path.exists() else ""
+    text = read_editable_file(path) if path.exists() else ""
     blob = key_line.split()[1]
     if any(blob in line.split() for line in text.splitlines() if not line.lstrip().startswith("#")):
         return False
@@ -120,7 +120,7 @@ def add_operator(home: Home, key_line: str, role: str, comment: str) -> bool:
     elif not text.endswith("\n"):
         text += "\n"
     text += f'environment="QD_ROLE={role}" {key_line} {comment}\n'
-    write_editable_file(path, text.encode("utf-8", errors="surrogateescape"))
+    write_editable_file(path, text.encode())
     return True
 
 
@@ -314,7 +314,7 @@ def read_seeds(home: Home, mesh: str) -> list[Addr]:
     seeds: list[Addr] = []
     # Not logged: the machine that created the mesh has no seeds file, and a lone node polls for one twice a second.
     with contextlib.suppress(OSError):
-        text = decode_text(home.mesh_seeds_file(mesh).read_bytes(), "replace")
+        text = home.mesh_seeds_file(mesh).read_text("utf-8-sig", "replace")
         for line in text.splitlines():
             with contextlib.suppress(ValueError):
                 seeds.append(host_port(line.strip()))
@@ -348,4 +348,4 @@ def key_comment() -> str:
         user = getpass.getuser()
     except (KeyError, OSError, ImportError):
         user = "operator"
-    return host_text(f"{user}@{socket.gethostname()}").replace(" ", "-")
+    return os_text(f"{user}@{socket.gethostname()}").replace(" ", "-")

@@ -37,6 +37,7 @@ from discovery.identity import MESH_NAME, Identity
 from discovery.member import Addr, addr_text
 from discovery.rpc import Empty
 from discovery.sshkey import pub_fingerprint
+from discovery.time_units import DAY_MS
 from discovery.wording import span_text
 
 if TYPE_CHECKING:
@@ -53,10 +54,10 @@ TOKEN_MAX_CHARS = 1024
 ADDRS_MAX = 4
 FIRST_KEYS_MAX = 12
 OPEN_MAX = 64
-SPENT_RETENTION_MS = 24 * 3600 * 1000
+SPENT_RETENTION_MS = DAY_MS
 SPENT_MAX = 256
 TTL_MIN_MS = 1_000
-TTL_MAX_MS = 24 * 3600 * 1000
+TTL_MAX_MS = DAY_MS
 REFUSAL_EVENTS_PER_MINUTE = 10
 INVITATIONS_FACT = "invitations"
 
@@ -190,12 +191,12 @@ class Invitation(msgspec.Struct, frozen=True):
     made_ms: int
     expires_ms: int
     by: str
+    author: bytes
+    """The key or certificate that signed the request."""
+    mesh_key: bytes
+    """`key_checksum` of the mesh key that was current when the invitation was issued."""
     used_ms: int | None = None
     used_from: str | None = None
-    author: bytes | None = None
-    """The key or certificate that signed the request. Like `mesh_key`, None before 0.7.0."""
-    mesh_key: bytes | None = None
-    """`key_checksum` of the mesh key that was current when the invitation was issued."""
 
 
 class Rules(Protocol):
@@ -249,7 +250,7 @@ class Invitations:
             try:
                 invitation = msgspec.convert(entry, Invitation)
             except msgspec.ValidationError:
-                logger.debug("skipping a malformed stored invitation")
+                logger.debug("skipping a stored invitation that is malformed or names no author")
                 continue
             self._invitations[invitation.pub] = invitation
             remaining_ms = min(invitation.expires_ms - now_ms, invitation.expires_ms - invitation.made_ms)

@@ -9,7 +9,7 @@ from agent.core.ops.operator_lines import parse_operators
 from agent.process.home import Home, write_editable_file, write_private
 from agent.process.home.own_keys import back_up, key_fingerprint, public_file
 from agent.process.system.small_files import locked_folder
-from agent.process.system.textfiles import decode_text
+from agent.process.system.textfiles import read_editable_file
 from discovery.identity import Identity
 
 logger = logging.getLogger(__name__)
@@ -62,10 +62,10 @@ def _replace_lines(path: Path, old_fingerprint: str | None, new_key_text: str) -
     """Replaces the old key with the new key in an operators file, and keeps each line's options."""
     if not path.exists():
         return
-    text = decode_text(path.read_bytes(), "surrogateescape")
+    text = read_editable_file(path)
     rows = text.split("\n")
     old_lines = [line for line in parse_operators(text)[0] if line.key.fingerprint == old_fingerprint]
     for line in old_lines:
         rows[line.number - 1] = line.raw.removesuffix(line.text) + new_key_text
     if old_lines:
-        write_editable_file(path, "\n".join(rows).encode("utf-8", "surrogateescape"))
+        write_editable_file(path, "\n".join(rows).encode())

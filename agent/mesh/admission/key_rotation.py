@@ -10,6 +10,9 @@ members have that key.
 
 A member that missed both steps gets responses encrypted with its old key (`Opener.key_for`), and receives the new ring
 as soon as there is a connection. Once the old key has retired, that member needs a new invitation.
+
+After a removal, a host of another version is sent no key. No rotation starts while such a host runs, because the end of
+the old key would cut that host off.
 """
 
 from __future__ import annotations
@@ -20,6 +23,7 @@ import os
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Protocol
 
+from agent.chain.admin.admin_state import AdminState
 from agent.core.api.admission import KEYS, KeysResponse, MemberKeyStatus
 from agent.core.api.gossip import KEYRING, KeyringMessage
 from agent.core.ops.op_args import RETIRE_MIN_MS
@@ -41,12 +45,14 @@ from agent.process.system.boottime import boottime_s
 from agent.process.system.disk_threads import is_stalled, refuse_if_stalled, write_in_order
 from agent.process.tasks import PEER_ERRORS, Tasks
 from agent.process.ticker import longer_when_idle, tick_or_event
+from discovery import versions
 from discovery.errors import LocalError, QuarterdeckError, Refused, RemoteError
 from discovery.identity import Identity, id_text, verify
 from discovery.lifecycle import State
 from discovery.member import Member
 from discovery.rpc import Call, Empty
 from discovery.seal import KEY_BYTES, Keyring, Opener
+from discovery.time_units import HOUR_MS
 from discovery.topic import Topic
 from discovery.wording import counted
 
@@ -66,7 +72,7 @@ FILE_CHECK_S = 5.0
 EXCHANGE_SPACING_S = 1.0
 CALL_TIMEOUT_S = 5.0
 PARALLEL_CALLS = 16
-DEFAULT_RETIRE_MS = 3_600_000
+DEFAULT_RETIRE_MS = HOUR_MS
 FILE_SLACK_MS = 5_000
 """A key that retires within this time is removed from the file too, because the nodes that share the file retire it at
 slightly different moments.
@@ -125,6 +131,7 @@ class KeyRotation:
         """Held while this node writes the key file."""
         self._storing_switch: asyncio.Task[None] | None = None
         self._drives_until = 0.0
+        self._has_removal = False
         self._file_version = file.version()
         self._file_checked_at = boottime_s()
         self._adopt(keys)
@@ -164,10 +171,6 @@ class KeyRotation:
         """
         return pack_ring(self._stored_form(), self._require_identity().sign, wall_ms())
 
-    def unpack(self, data: bytes) -> StoredRing:
-        """Decodes and verifies another node's `packed_ring`. Raises RemoteError or Refused if the ring is invalid."""
-        return unpack_ring(data, self._ring.mesh, self._require_identity().pub, verify, wall_ms())
-
     def _require_identity(self) -> Identity:
         try:
             return self._identity()
@@ -198,6 +201,18 @@ class KeyRotation:
         if expired_keys:
             self.expired.publish()
 
+    # --- hosts of another version
+
+    def admin_changed(self, state: AdminState) -> None:
+        self._has_removal = state.has_removal
+
+    def hosts_without_new_keys(self) -> list[str]:
+        """Returns the names of the running hosts that may not get a new key or secret until they are upgraded."""
+        return [member.record.name for member in self._present_members() if not self._may_get_keys(member)]
+
+    def _may_get_keys(self, member: Member) -> bool:
+        return versions.may_get_new_secrets(member.record, after_removal=self._has_removal)
+
     # --- rotation
 
     async def rotate(
@@ -205,8 +220,8 @@ class KeyRotation:
     ) -> str:
         """Starts a key rotation, and returns a status message for the operator.
 
-        `retire_ms` is how long the old key stays valid. Raises Refused if a rotation is in progress or the key can't be
-        stored.
+        `retire_ms` is how long the old key stays valid. Raises Refused if a rotation is in progress, a running host may
+        not get the key, or the key can't be stored.
         """
         retire_ms = DEFAULT_RETIRE_MS if retire_ms is None else retire_ms
         if not RETIRE_MIN_MS <= retire_ms <= RETIRE_MAX_MS:
@@ -221,7 +236,7 @@ class KeyRotation:
         """Starts replacing the mesh key, as the last step of locking out a stolen machine.
 
         `generation` is the key ring's version number after the replacement. Returns a status message for the operator.
-        Raises Refused if the key can't be stored, or the key file already has a newer key ring.
+        Raises Refused if a running host may not get the key, the key can't be stored, or the key file has a newer ring.
         """
         self._require_identity()
         async with self._writing:
@@ -229,6 +244,9 @@ class KeyRotation:
             return await self._start(ring, by, op_id)
 
     async def _start(self, ring: Ring, by: str | None, op_id: str | None) -> str:
+        excluded = self.hosts_without_new_keys()
+        if excluded:
+            raise Refused("old_build", versions.secrets_withheld(*excluded))
         await self._store_and_adopt(advance_keys(self._stored_form(), ring, wall_ms()))
         if self._ring.order != ring.order:
             raise Refused("rotating", f"the key of mesh {ring.mesh} is already being rotated")
@@ -431,20 +449,22 @@ class KeyRotation:
         member_order = _parse_order(request.get("note"))
         if member_order is not None:
             self._set_member_ring(node, member_order)
+        return self._message_for(node, member_order)
+
+    def _message_for(self, node: int, member_order: RingOrder | None) -> KeyringMessage:
+        """Returns this node's half of a key exchange, with the key ring if the member lacks it and may get it."""
+        member = self._members().get(node)
         has_newer_ring = member_order is None or member_order < self._ring.order
-        return {"note": self.sync_note(), "ring": self.packed_ring() if has_newer_ring else None}
+        sends_ring = has_newer_ring and member is not None and self._may_get_keys(member)
+        return {"note": self.sync_note(), "ring": self.packed_ring() if sends_ring else None}
 
     async def _exchange(self, member: Member) -> None:
         """Exchanges key rings with a member, so that both have the newer one."""
         if member.id not in self._members():
             return  # the member was locked out while this exchange waited for its turn
         self._last_exchange_at[member.id] = boottime_s()
-        member_order = self._member_rings.get(member.id)
         try:
-            has_newer_ring = member_order is None or member_order < self._ring.order
-            request = KeyringMessage(
-                note=self.sync_note(), ring=self.packed_ring() if has_newer_ring else None
-            )
+            request = self._message_for(member.id, self._member_rings.get(member.id))
             response = await self._call(member, KEYRING, request, CALL_TIMEOUT_S)
             order = _parse_order(response.get("note"))
             if order is None:
@@ -469,12 +489,12 @@ class KeyRotation:
         self._tasks.spawn(self._exchange(member))
 
     async def _receive(self, data: bytes) -> None:
-        """Starts using a key ring received from a member, if it is newer than this node's.
+        """Starts using a member's `packed_ring` if it is newer than this node's. Raises RemoteError or Refused if invalid.
 
         While a new key is still being distributed, this waits for the write to disk, so that the node never confirms a
         key that a restart would lose.
         """
-        keys = self.unpack(data)
+        keys = unpack_ring(data, self._ring.mesh, self._require_identity().pub, verify, wall_ms())
         if keys.ring.order <= self._ring.order:
             return
         if keys.ring.spreading:
@@ -532,12 +552,15 @@ class KeyRotation:
 
     def _member_status(self, member: Member, *, is_waiting: bool) -> MemberKeyStatus:
         generation, _ = self._member_rings.get(member.id, (None, b""))
+        reason = self._exchange_errors.get(member.id)
+        if not self._may_get_keys(member):
+            reason = versions.secrets_withheld(member.record.name)
         return {
             "id": id_text(member.id),
             "name": member.record.name,
             "state": member.state.word,
             "generation": generation,
-            "reason": self._exchange_errors.get(member.id) if is_waiting else None,
+            "reason": reason if is_waiting else None,
         }
 
     async def _serve_status(self, link: Link, request: Empty) -> KeysResponse:

@@ -9,7 +9,7 @@ from typing import Protocol
 from agent.context.node_context import NodeContext
 from agent.mesh.federation.directory_client import DirectoryClient
 from agent.mesh.federation.directory_server import DirectoryServer
-from agent.mesh.federation.host_report import infer_report
+from agent.mesh.federation.host_report import EMPTY_REPORT
 from agent.mesh.federation.known_meshes import PINS_KEY
 from agent.mesh.federation.mesh_watch import MeshWatch
 from agent.mesh.federation.missing_nodes import MissingNodes
@@ -114,7 +114,7 @@ class DirectoryEventHandler:
         table = self._federation.watch.table
         if not listing.expired or listing.mesh in table.entries:
             return False
-        hosts = listing.summary.hosts or infer_report(listing, ())
+        hosts = listing.summary.hosts or EMPTY_REPORT
         if hosts.total and listing.mesh not in table.forgotten:
             return False
         logger.debug("mesh %s: dropped, because it was forgotten or has no hosts", listing.mesh)
@@ -177,8 +177,6 @@ class DirectoryEventHandler:
         listing = self._directory.meshes.get(mesh)
         if listing is None or self.drop_if_unmonitored(listing):
             return
-        if federation.candidates.active:
-            federation.watch.detect_legacy_shutdown(listing, federation.missing_nodes)
         self._emit_expired(mesh)
         federation.directory_client.unfollow(mesh)
         federation.missing_nodes.wake(time.monotonic())

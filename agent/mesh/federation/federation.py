@@ -202,9 +202,7 @@ class Federation:
         for listing in self.directory.meshes.values():
             was_accepted = listing.signed is signed
             if was_accepted and not listing.expired:
-                self.watch.observe(
-                    listing, self.backbone.members(), source, has_gateway=self.candidates.has_gateway
-                )
+                self.watch.observe(listing, source, has_gateway=self.candidates.has_gateway)
         self.summary_publisher.observe_published(self.directory.home_order, now)
         self.flush_soon()
         return is_newer
@@ -546,6 +544,6 @@ def _claim_topic(stand_in: bool) -> int:
     """Returns the gossip topic on which a node claims the lease to publish its mesh.
 
     `stand_in` is True for an ordinary host that publishes in place of a gateway. Such hosts use a separate topic,
-    because older versions would mistake them for a lease holder that never renews its lease.
+    on which the previous release expects them.
     """
     return STAND_IN_TOPIC if stand_in else LEASE_TOPIC

@@ -10,9 +10,7 @@ from collections.abc import Iterable, Mapping
 
 from agent.chain.admin.admin_state import Planned
 from agent.core.planned_work import is_planned
-from discovery.directory import MeshEntry
-from discovery.lifecycle import State
-from discovery.member import Member, Record
+from discovery.member import Record
 from discovery.summary import GRACE_MAX_S, HostReport
 
 EMPTY_REPORT = HostReport(running=0, total=0, grace_s=0, by_host=False)
@@ -56,31 +54,3 @@ def running_host_grace_s(
             return None
         grace_s = max(grace_s, remaining_s)
     return grace_s
-
-
-def infer_report(listing: MeshEntry, backbone_members: Iterable[Member]) -> HostReport:
-    """Estimates the host counts of a mesh that runs a version before 0.6.0, and so sends no `HostReport`.
-
-    Such a mesh only counts all its nodes. The nodes known not to be hosts, such as consoles, are subtracted.
-    """
-    summary = listing.summary
-    non_hosts = {member.id for member in listing.members.values() if not member.record.is_host}
-    for member in backbone_members:
-        record = member.record
-        if member.present and record.kind == "console" and record.tags.get("mesh") == summary.mesh:
-            non_hosts.add(member.id)
-    # Over NATS there are no member records, and only its default name identifies a console.
-    if summary.publisher_name.startswith(f"{summary.mesh}.console"):
-        non_hosts.add(summary.publisher_id)
-
-    total = max(0, sum(summary.counts.values()) - len(non_hosts))
-    absent = summary.counts.get(State.DEAD, 0) + summary.counts.get(State.LEAVING, 0)
-    by_host = summary.publisher_id not in non_hosts
-    # A host that is shutting down is draining too, but it has given up the lease by then.
-    all_drained = by_host and summary.counts.get(State.DRAINING, 0) >= max(1, total)
-    return HostReport(
-        running=max(int(by_host), total - absent),
-        total=max(int(by_host), total),
-        grace_s=None if all_drained else 0,
-        by_host=by_host,
-    )

@@ -10,8 +10,7 @@ from math import inf
 import msgspec
 
 from agent.context.node_context import NodeContext
-from agent.mesh.federation.host_report import infer_report, shortest_grace_s
-from agent.mesh.federation.missing_nodes import MissingNodes
+from agent.mesh.federation.host_report import EMPTY_REPORT
 from agent.mesh.federation.watch_sync import WatchSync
 from agent.mesh.federation.watch_table import MeshState, WatchedMesh, WatchTable
 from agent.process.event_log import wall_ms
@@ -60,9 +59,7 @@ class MeshWatch:
         entries = self.table.entries.values()
         return [addr for entry in entries if entry.hosts.total for addr in entry.summary.addrs]
 
-    def observe(
-        self, listing: MeshEntry, backbone: Iterable[Member], source: Member | None, *, has_gateway: bool
-    ) -> None:
+    def observe(self, listing: MeshEntry, source: Member | None, *, has_gateway: bool) -> None:
         """Records a mesh's new summary in the table. `source` is the member of this mesh that forwarded it, if any."""
         from_operator_machine = source is not None and not source.record.is_host
         if from_operator_machine and self._is_host and listing.mesh not in self.table.entries:
@@ -71,25 +68,11 @@ class MeshWatch:
         from_gateway = source is not None and source.record.kind == "gateway"
         sighting = WatchedMesh(
             summary=listing.summary,
-            hosts=listing.summary.hosts or infer_report(listing, backbone),
+            hosts=listing.summary.hosts or EMPTY_REPORT,
             seen_ms=max(0, wall_ms() - round(listing.silent_s(time.monotonic()) * 1000)),
             via_gateway=has_gateway or from_gateway,
         )
         self.table.observe(sighting, listing.made_at)
-
-    def detect_legacy_shutdown(self, listing: MeshEntry, missing: MissingNodes) -> None:
-        """Records an expired mesh as shut down on purpose, if its node list shows that its last hosts left cleanly.
-
-        This is needed only for versions before 0.6.0, whose summaries can't announce a shutdown.
-        """
-        entry = self.table.entries.get(listing.mesh)
-        if entry is None or entry.summary.hosts is not None:
-            return
-        ended_with_host = entry.hosts.by_host and entry.summary.publisher == listing.summary.publisher
-        has_left_cleanly = listing.has_rows and missing.ended(listing)
-        if ended_with_host and has_left_cleanly and not missing.has_overdue_nodes(listing.mesh):
-            periods = (host.record.back_within_s or None for host in missing.in_mesh(listing.mesh))
-            self.table.record_shutdown(listing.mesh, shortest_grace_s(periods))
 
     def flush(self) -> bool:
         """Marks overdue meshes as silent, then saves changed table entries and announces them to members.

@@ -1,7 +1,6 @@
 """Tracks the nodes of other meshes that are dead or have left.
 
-One node of each mesh, its publisher, sends the complete list of missing nodes whenever that list changes. Older
-versions ignore the list.
+One node of each mesh, its publisher, sends the complete list of missing nodes whenever that list changes.
 
 When the last nodes of a mesh leave, no publisher remains to list them, so this node remembers those departures itself.
 It can thereby detect a mesh whose hosts were all shut down and haven't returned.
@@ -28,7 +27,6 @@ from discovery.directory import (
     to_node_entry,
     to_remote_node,
 )
-from discovery.levels import ABSENCE, supports
 from discovery.lifecycle import Evidence, State
 
 logger = logging.getLogger(__name__)
@@ -192,11 +190,5 @@ class MissingNodes:
         return self._last_left_at.get(listing.mesh, -inf) >= cutoff
 
     def has_overdue_nodes(self, mesh: str) -> bool:
-        """Returns True if a mesh has an absent node whose absence isn't covered by planned downtime.
-
-        Such a node either counts as dead, or runs a version that can't announce planned downtime.
-        """
-        return any(
-            member.state is State.DEAD or not supports(member.record, ABSENCE)
-            for member in self.in_mesh(mesh)
-        )
+        """Returns True if a mesh has an absent node that counts as dead."""
+        return any(member.state is State.DEAD for member in self.in_mesh(mesh))

@@ -53,7 +53,6 @@ POLL_S = 1.0
 LONE_POLL_S = 5.0
 """Poll interval while no other mesh is known. It can be long, because a new local mesh contacts this node itself."""
 GREET_EVERY_S = 20.0
-OLD_PEERS_KEY = "backbone_remembered"
 INTRODUCED_KEY = "backbone_introduced"
 INTRODUCED_MAX = 32
 LEAVE_MAX_S = 0.3
@@ -99,7 +98,7 @@ class NodeBackbone:
         """The node's supervised, long-running tasks. One-off exchanges run in `_tasks` instead."""
         self._mesh_connections = mesh_connections
         self._federation = federation
-        self._peer_cache = PeerCache(context.journal, "backbone_met", OLD_PEERS_KEY)
+        self._peer_cache = PeerCache(context.journal, "backbone_met")
         self._hosts = [host_port(text) for text in context.settings.backbone if "://" not in text]
         self._urls = [text for text in context.settings.backbone if "://" in text]
         self._key: bytes | None = None

@@ -17,7 +17,6 @@ from agent.mesh.network.relay_choice import relays_among
 from agent.process.shutdown import Shutdown
 from discovery.lease import Lease
 from discovery.lease_claim import STAND_INS, TIERS
-from discovery.levels import STANDING_IN, supports
 from discovery.lifecycle import State
 from discovery.member import Member
 from discovery.swim import Swim
@@ -118,7 +117,7 @@ class PublisherCandidates:
             return False
         if member is self._swim.local:
             return self._has_mesh_key and not self._shutdown.stopping and not self.is_locked_out
-        return member.record.kind in TIERS or supports(member.record, STANDING_IN)
+        return True
 
     def set_publishing(self, is_holder: bool) -> bool:
         """Records whether this node holds the lease to publish its mesh's summary.

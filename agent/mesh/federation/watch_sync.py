@@ -22,7 +22,6 @@ from agent.process.tasks import PEER_ERRORS, Tasks
 from discovery.directory.node_entry import is_ip
 from discovery.errors import QuarterdeckError, RemoteError
 from discovery.identity import MESH_NAME
-from discovery.levels import MESH_WATCH, supports
 from discovery.links import Handler, Link
 from discovery.member import Member
 from discovery.rpc import Call
@@ -114,7 +113,7 @@ class WatchSync:
         await asyncio.sleep(ANNOUNCE_DELAY_S)
         body = self.encode(self._unsent)
         self._unsent.clear()
-        members = [member for member in self._swim.present.values() if supports(member.record, MESH_WATCH)]
+        members = list(self._swim.present.values())
         # `tells` starts with a member's rank as alert sender, and the sender needs the entries first.
         members.sort(key=lambda member: (not member.record.tells, member.record.tells))
         await asyncio.gather(*(self._send(member, body) for member in members[:ANNOUNCE_TO]))
@@ -139,8 +138,7 @@ class WatchSync:
     def handle_sync_note(self, node: int, note: object, *, act: bool = False) -> None:
         """Compares `note`, a member's checksum of the table of monitored meshes, with this node's checksum.
 
-        If they differ and this node started the comparison (`act`), the two nodes exchange all entries. Versions before
-        0.6.0 send no checksum.
+        If they differ and this node started the comparison (`act`), the two nodes exchange all entries.
         """
         member = self._swim.present.get(node)
         if act and member is not None and isinstance(note, int) and note != self.sync_note():

@@ -147,16 +147,6 @@ class WatchTable:
             self._silent_at[name] = max(self._silent_at[name], self._up_until[name])
         self._put(entry, announce=False)
 
-    def record_shutdown(self, name: str, grace_s: int | None) -> None:
-        """Records that the mesh `name` was shut down on purpose, and may stay offline for `grace_s` seconds.
-
-        None means no limit. This is needed only for a mesh that runs a version too old to announce its own shutdown.
-        """
-        entry = self.entries[name]
-        # The higher generation outranks the copies of members that saw only silence.
-        hosts = replace(entry.hosts, running=0, grace_s=grace_s)
-        self._put(replace(entry, hosts=hosts, generation=entry.generation + 1), announce=True)
-
     def set_forgotten(self, serials: Mapping[str, int], now: float) -> None:
         """Deletes the entries of the meshes that operators have removed with the `forget_mesh` operation.
 

@@ -47,6 +47,7 @@ from agent.process.event_log import wall_ms
 from agent.process.home.own_keys import key_fingerprint
 from agent.process.machine import machine
 from agent.process.system.os_info import host_facts
+from discovery import versions
 from discovery.bounded_dict import BoundedDict
 from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError, Refused
@@ -521,6 +522,8 @@ class Inventory:
         stored = self._entries.get(entry.id)
         if entry.id == self._context.id or (gone and is_expected_away(entry, self._ended.get(entry.id))):
             return
+        if gone is None and versions.is_too_old(entry.record):
+            return  # This node can't monitor that agent, so its host must stay listed as away.
         if stored is not None and not is_outdated(stored.stamp, entry.stamp):
             return
         merged = merge_entries(stored, entry) if stored is not None else entry

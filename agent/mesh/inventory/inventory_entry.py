@@ -20,13 +20,14 @@ from discovery.errors import RemoteError
 from discovery.host_facts import HostFacts
 from discovery.lifecycle import EVIDENCE_TEXT, Evidence, State
 from discovery.member import Member, Record, SignedRecord, open_record
+from discovery.time_units import MINUTE_MS
 
 AWAY_MAX = 1_000
 """Maximum number of absent nodes; the oldest are dropped first."""
 NAMES_MAX = 8
 CARD_CONTEXT = b"quarterdeck/machine/1\0"
 CARD_MAX_BYTES = 512
-FORGOTTEN_GRACE_MS = 10 * 60_000
+FORGOTTEN_GRACE_MS = 10 * MINUTE_MS
 """A forgotten node is listed again if it departs more than this long after it was forgotten. Allows for clock skew."""
 UNTRACKED_KIND = "console"
 """Kind of node that is never reported as away."""
@@ -43,7 +44,7 @@ class HostCard(msgspec.Struct, frozen=True, array_like=True):
     start_ms: Time
     machine: HostFacts
     operator_key: Annotated[str, Meta(max_length=64)] | None = None
-    """Fingerprint of the operator key in the node's configuration folder; empty if there is none. None before 0.7.0."""
+    """Fingerprint of the operator key in the node's configuration folder; empty if there is none, None if unknown."""
 
 
 class SignedHostCard(msgspec.Struct, frozen=True, array_like=True):

@@ -2,7 +2,7 @@
 
 When a member joins, it exchanges host facts with other members. Members also compare a checksum of the inventory in
 their periodic state exchange (push/pull). If the checksums differ, the two members exchange the entries that each
-lacks. Older versions send no checksum.
+lacks.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from agent.mesh.inventory.inventory_entry import Entry
 from agent.process.event_log import wall_ms
 from agent.process.tasks import PEER_ERRORS, Tasks
 from discovery.error_log import log_and_ignore
-from discovery.errors import QuarterdeckError, Refused, RemoteError
+from discovery.errors import QuarterdeckError, RemoteError
 from discovery.links import Handler, Link
 from discovery.member import Member
 from discovery.rpc import Call, Empty
@@ -101,8 +101,6 @@ class InventorySync:
                 logger.debug(
                     "exchanging host facts with %s failed: %s", member.record.name, type(error).__name__
                 )
-                if isinstance(error, Refused) and error.code == "unknown_method":
-                    return
             if pause_s is not None:
                 await asyncio.sleep(pause_s * random.uniform(0.75, 1.25))
 
@@ -118,7 +116,6 @@ class InventorySync:
             self._tasks.spawn(self._fetch_state_ages(member))
 
     async def _fetch_state_ages(self, source: Member) -> None:
-        # Older versions don't have this method.
         with log_and_ignore(logger, "fetching the ages of states", QuarterdeckError):
             response = await self._call(source, AGES, Empty(), CALL_TIMEOUT_S)
             now = time.monotonic()
@@ -152,7 +149,7 @@ class InventorySync:
 
         If they differ and this node started the comparison (`act`), it starts to exchange the differing entries.
         """
-        if not act or not isinstance(note, bytes):  # Older versions send no checksum.
+        if not act or not isinstance(note, bytes):
             return
         if note != self._inventory.checksum() and node not in self._syncing:
             self._syncing.add(node)

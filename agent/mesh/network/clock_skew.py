@@ -2,7 +2,7 @@
 
 Members send their time in each periodic state exchange (push/pull). The protocol doesn't need synchronized clocks, but
 users compare the timestamps of logs and events. A node reports its own skew in its member record, because that record
-also reaches other meshes, and nodes that run older versions.
+also reaches other meshes.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from collections.abc import Callable, Collection
 from agent.process.event_log import wall_ms
 from agent.process.system.boottime import boottime_s
 from discovery.swim import Swim
+from discovery.time_units import DAY_MS
 
 logger = logging.getLogger(__name__)
 
@@ -21,7 +22,7 @@ SKEW_MIN_MS = 30_000
 """Minimum clock difference that is reported. It allows for a push/pull response that takes 10 s."""
 SKEW_CHANGE_MIN_MS = 10_000
 """Minimum change in the skew that updates an existing report."""
-DIFFERENCE_MAX_MS = 100 * 366 * 86_400_000
+DIFFERENCE_MAX_MS = 100 * 366 * DAY_MS
 """Clock difference (100 years) above which a member's time is ignored as invalid."""
 FIRST_CHECK_S = 600.0
 """Time after its start by which a node is assumed to have compared its clock with the other members."""
@@ -65,7 +66,7 @@ class ClockSkew:
         """Records `note`, a member's current time, and calls `on_change` if this host's clock skew has changed.
 
         `act` is True if the time arrived in a response. A time in a request is ignored: it may be outdated, because the
-        request may have waited for a connection. Versions up to 0.2.0 send no time.
+        request may have waited for a connection.
         """
         if type(note) is not int or abs(note - wall_ms()) > DIFFERENCE_MAX_MS or not act:
             return

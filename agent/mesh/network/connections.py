@@ -26,7 +26,6 @@ from discovery.error_log import log_and_ignore, log_gathered_errors
 from discovery.errors import QuarterdeckError, Refused, Unreachable
 from discovery.gossip_pool import GossipPool
 from discovery.identity import Identity
-from discovery.levels import PROVEN_LOGINS, supports
 from discovery.links import Handler, Link
 from discovery.links.key_proof import has_key_expired
 from discovery.member import Addr, Member, addr_text
@@ -147,13 +146,6 @@ class ConnectionPool:
         connections = ConnectionPool(pool, self._identity, self.usable_addrs, lambda: (), username)
         connections.serve(self.methods, {})
         return connections
-
-    def keys_to_prove(self, member: Member) -> Sequence[bytes]:
-        """Returns the mesh keys for a login to a member, or no keys if that member is too old for proofs.
-
-        The member's version comes from its gossip record, which can't be replaced without the mesh key.
-        """
-        return self.mesh_keys() if supports(member.record, PROVEN_LOGINS) else ()
 
     def refuse_late_link(self, link: Link, keys_before_dial: Sequence[bytes]) -> None:
         """Closes a new link and raises Unreachable if, during the dial, its node was removed and a mesh key expired.
@@ -385,7 +377,7 @@ class ConnectionPool:
                 node_name=member.record.name,
                 identity=self._identity,
                 username=self._username,
-                mesh_keys=self.keys_to_prove(member),
+                mesh_keys=keys_before_dial,
                 expect_pub=member.record.pub,
                 methods=self.methods,
                 timeout_s=self.scale_timeout(DIAL_TIMEOUT_S),

@@ -20,7 +20,6 @@ from agent.context.node_context import NodeContext
 from agent.context.node_folder import REFUSED_COPY
 from agent.core.ops.job_args import JobArgs
 from agent.core.ops.message import Op
-from agent.core.safe_text import clean
 from agent.process.home import write_private
 from discovery.bounded_dict import BoundedDict
 from discovery.error_log import log_and_ignore
@@ -28,6 +27,7 @@ from discovery.errors import LocalError, QuarterdeckError, Refused
 from discovery.identity import Identity, id_text
 from discovery.links import dial
 from discovery.member import Addr, addr_text
+from discovery.text import clean
 
 logger = logging.getLogger(__name__)
 

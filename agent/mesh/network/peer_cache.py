@@ -21,6 +21,7 @@ from discovery.error_log import log_and_ignore
 from discovery.errors import Refused
 from discovery.member import Addr
 from discovery.swim import Swim, SwimConfig
+from discovery.time_units import HOUR_S
 
 logger = logging.getLogger(__name__)
 
@@ -28,7 +29,7 @@ logger = logging.getLogger(__name__)
 PEERS_MAX = 32
 """Maximum number of saved addresses. The limit applies separately to running members and to lost members."""
 MAX_AGE_S = SwimConfig().tombstone_s
-REFRESH_S = 3_600
+REFRESH_S = HOUR_S
 """A saved time is updated only when it is older than this."""
 WRITE_DELAY_S = 0.5
 """Delay before saving, so that members that join together cause only one write."""
@@ -58,18 +59,16 @@ def select_peers(saved: Times, present: Iterable[Addr], lost_at: Times, now_s: i
 
 
 class PeerCache:
-    """Stores the member addresses of one gossip pool in the journal under `key`. Older versions used `old_key`."""
+    """Stores the member addresses of one gossip pool in the journal under `key`."""
 
-    def __init__(self, journal: Journal, key: str, old_key: str) -> None:
+    def __init__(self, journal: Journal, key: str) -> None:
         self._journal = journal
         self._key = key
-        self._old_key = old_key
         self._pending_write: asyncio.TimerHandle | None = None
 
     def addrs(self) -> list[Addr]:
         """Returns the addresses at which members were seen before this start."""
-        legacy_addrs = [(str(addr[0]), int(addr[1])) for addr in self._journal.get(self._old_key, [])]
-        return list(dict.fromkeys([*self._saved_times(), *legacy_addrs]))
+        return list(self._saved_times())
 
     def further_addrs(self) -> list[Addr]:
         """Returns the saved secondary addresses of members that have several addresses."""

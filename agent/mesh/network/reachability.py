@@ -142,8 +142,7 @@ class PathChecks:
     async def _echo(self, link: Link, request: EchoRequest, extra_timeout_s: float = 0.0) -> EchoResponse:
         """Calls the RPC method `echo` on a member, to test the network path to it.
 
-        An older version refuses the call. The refusal still proves that the path works, so an empty response is
-        returned.
+        A refusal also proves that the path works, so it yields an empty response.
         """
         try:
             return await link.call(ECHO, request, ECHO_TIMEOUT_S + extra_timeout_s)

@@ -54,7 +54,7 @@ FORWARD_TIMEOUT_S = 4.0
 """Total time allowed for forwarding a request through gateways. It leaves time to dial within the caller's 6 s."""
 FORWARD_HEAD_START_S = 0.4
 SSH_BANNER = b"SSH-2.0-AsyncSSH"
-"""The prefix of the SSH banner that agents of all versions send.
+"""The prefix of the SSH banner that agents send.
 
 A member can advertise any address. If a relay accepted other SSH servers, it could be used to reach the sshd of a host
 that refuses `connect`.

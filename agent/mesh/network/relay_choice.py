@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from discovery.levels import RELAYING, supports
 from discovery.member import Member
 from discovery.nat import public_hosts
 
 RELAYING_KINDS = ("gateway", "console")
-"""Kinds of nodes that relay in every version."""
+"""Kinds of nodes that are preferred as relays."""
 PUBLIC_RELAYS = 3
 OTHER_RELAYS = 3
 
@@ -37,10 +36,7 @@ def further_relays(
     eligible = [
         member
         for member in members
-        if member.present
-        and member.id != target.id
-        and member.record.kind not in RELAYING_KINDS
-        and supports(member.record, RELAYING)
+        if member.present and member.id != target.id and member.record.kind not in RELAYING_KINDS
     ]
     public = public_hosts(eligible)[:PUBLIC_RELAYS]
     chosen = {member.id for member in public}

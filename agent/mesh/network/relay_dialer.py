@@ -172,7 +172,7 @@ class RelayDialer:
                 username=username,
                 expect_pub=target.record.pub,
                 methods=self._connections.methods if is_member else {},
-                mesh_keys=self._connections.keys_to_prove(target) if is_member else (),
+                mesh_keys=self._connections.mesh_keys() if is_member else (),
                 timeout_s=HANDSHAKE_TIMEOUT_S,
                 sock=client_end,
             )

@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import time
 
-from agent.chain.journal.journal import REMEMBERED
+from agent.chain.journal.journal import PEERS
 from agent.context.node_context import NodeContext
 from agent.mesh.admission.bootstrap import read_seeds
 from agent.mesh.network.advertise import AdvertisedAddrs
@@ -49,7 +49,7 @@ class Seeds:
         self._seed_addrs: dict[Addr, None] = {}
         """The last KNOWN_MAX addresses that were sent a join message, oldest first."""
         self._run_files_stamp: tuple[int, ...] = ()
-        self.peer_cache = PeerCache(context.journal, "met", REMEMBERED)
+        self.peer_cache = PeerCache(context.journal, PEERS)
 
     def start(self) -> None:
         """Sends join messages to all known addresses, and starts mDNS. With neither, the node starts alone immediately."""

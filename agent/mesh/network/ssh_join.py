@@ -13,23 +13,21 @@ import asyncio
 import hmac
 import logging
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 
 from agent.context.node_context import NodeContext
-from agent.core.api.gossip import KEYRING, KNOCK, GossipMessage, KeyringMessage, KnockRequest
+from agent.core.api.gossip import KNOCK, GossipMessage, KnockRequest
 from agent.mesh.admission.key_rotation import KeyRotation
 from agent.process.tasks import Tasks
-from discovery import wire
 from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError, Refused
 from discovery.gossip_pool import GossipPool
 from discovery.identity import Identity
-from discovery.levels import PROVEN_LOGINS, supports
-from discovery.links import Handler, Link, Login, dial
+from discovery.links import Handler, Link, dial
 from discovery.links.key_proof import has_key_expired
 from discovery.links.ssh_channel import to_asyncssh_key as ssh_key
-from discovery.member import Addr, Member, addr_text
-from discovery.swim import SshHello, Tombstone
+from discovery.member import Addr, addr_text
+from discovery.swim import SshHello
 
 logger = logging.getLogger(__name__)
 
@@ -99,8 +97,7 @@ class SshJoin:
             body = response.get("body")
             if not isinstance(body, bytes):
                 return
-            self._refute_eviction(link, body)
-            if not await self._is_trusted(link):
+            if not link.login.has_proven_mesh_key:
                 logger.debug("ignoring %s, which didn't prove a valid mesh key", addr_text(effect.addr))
                 return
             if has_key_expired(mesh_keys, self._ring.secrets()):
@@ -110,52 +107,3 @@ class SshJoin:
             assert link.login.node is not None
             self._pool.swim.merge_ssh_hello_response(body, link.login.node, effect.addr, time.monotonic())
             self._pool.flush()
-
-    def _refute_eviction(self, link: Link, body: bytes) -> None:
-        """Handles only the dead notice in an unverified response, if an older, evicted member sent that response.
-
-        After a long partition, that node has evicted this node too. It won't show its key ring until this node has
-        refuted the notice, and has sent another join request.
-        """
-        swim = self._pool.swim
-        if link.login.node is None or not _is_older_node(link.login, swim.tombstones):
-            return
-        notice = wire.DeadNotice(self._context.id, swim.local.record.incarnation)
-        messages, _ = wire.decode(body)
-        if notice in messages:
-            swim.receive(wire.join([wire.encode(notice)]), link.login.node, link.addr, time.monotonic())
-            self._pool.flush()
-
-    async def _is_trusted(self, link: Link) -> bool:
-        """Returns True if the machine that responded on this link may be a member."""
-        login = link.login
-        if login.has_proven_mesh_key:
-            return True
-        if _is_older_node(login, self._pool.swim.members):
-            return True  # as in every login, the node key identifies an older member
-        return await self._shows_mesh_key(link.addr, login.pub)
-
-    async def _shows_mesh_key(self, addr: Addr, host_key: bytes | None) -> bool:
-        """Returns True if the node at `addr` sends a key ring with a valid mesh key.
-
-        Agents before 0.7.0 make no proofs, but send their key ring to any member that asks. This link serves no
-        methods, so the other end can request nothing.
-        """
-        link = await dial(
-            addr, identity=self._context.identity, username="member", expect_pub=host_key, timeout_s=TIMEOUT_S
-        )
-        try:
-            response = await link.call(KEYRING, KeyringMessage(note=None, ring=None), TIMEOUT_S)
-        finally:
-            await link.close()
-        packed = response.get("ring")
-        if not isinstance(packed, bytes):
-            return False
-        their_keys = self._ring.unpack(packed).ring.secrets()
-        return not set(their_keys).isdisjoint(self._ring.secrets())
-
-
-def _is_older_node(login: Login, nodes: Mapping[int, Member | Tombstone]) -> bool:
-    """Returns True if the login's key belongs to one of these nodes, and that node is too old to prove the mesh key."""
-    node = None if login.node is None else nodes.get(login.node)
-    return node is not None and node.record.pub == login.pub and not supports(node.record, PROVEN_LOGINS)

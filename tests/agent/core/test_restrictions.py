@@ -41,7 +41,7 @@ METHODS_WITHOUT_EFFECT = {
         service_history own_service_history job_obstacles
         own_alerts own_chains own_changes own_checks own_config own_contacts own_daemons own_defects own_disks
         own_events own_failures own_hardware own_history own_past own_patches own_ping_port own_refusals own_services
-        own_unconfirmed own_unsendable own_unwatched own_usage own_lock_out own_operators own_images""",
+        own_unconfirmed own_unsendable own_unwatched own_usage own_lock_out own_kept_out own_operators own_images""",
     "leave out the part that the node refuses": "own_search test_alert own_test_contact probe_checks",
     "read folder sizes or probe an address, for the role `operate`": "own_du own_reach own_suggestions",
     "is only for the machine's own user": "self_test",

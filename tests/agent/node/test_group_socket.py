@@ -14,13 +14,14 @@ from agent.mesh.access.guard import Guard
 from agent.node.group_socket import GroupSocket
 from discovery.errors import Refused
 from discovery.links import Link
+from discovery.versions import LEVEL
 from tests.raw_rpc import raw
 from tui.client.host_agent import attach_to_host, can_access_host_agent
 
 
 def test_user_of_the_host_may_look_without_a_key_and_nothing_else(socket_folder: Path) -> None:
     async def hello(link: Link, params) -> Any:
-        return {"name": "web-1", "role": link.login.role, "user": link.login.fingerprint}
+        return {"name": "web-1", "level": LEVEL, "role": link.login.role, "user": link.login.fingerprint}
 
     async def run() -> None:
         context: Any = SimpleNamespace(id=1)

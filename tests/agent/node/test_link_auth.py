@@ -304,9 +304,7 @@ def test_link_of_the_client_key_ends_when_that_key_is_replaced_or_deleted(world:
 
 
 def test_key_that_only_shares_a_members_id_or_has_no_invitation_is_refused(world: World) -> None:
-    world.members[KEY_ID] = SimpleNamespace(
-        id=KEY_ID, record=SimpleNamespace(pub=bytes(32), level=6, back_within_s=None, fresh=None)
-    )
+    world.members[KEY_ID] = SimpleNamespace(id=KEY_ID, record=SimpleNamespace(pub=bytes(32)))
     for username in ("member", "join"):
         assert world.logins.authorise(KEY.pub_openssh(), username, PEER) is None
 
@@ -316,13 +314,6 @@ def test_login_carries_the_limits_of_its_line_and_append_gets_no_console(world: 
     login = world.logins.authorise(SK_KEY, "op", PEER)
     assert (login.need_verified, login.without) == (True, {"pty"})
     assert refusal_code(world.logins.start_ssh_session, SimpleNamespace(login=login)) == "role"
-
-
-@pytest.mark.parametrize(("level", "needs_proof"), [(6, False), (7, True)])
-def test_only_an_older_member_logs_in_without_the_mesh_key(world: World, level, needs_proof) -> None:
-    record = SimpleNamespace(pub=KEY.pub, level=level, back_within_s=None, fresh=None)
-    world.members[KEY_ID] = SimpleNamespace(id=KEY_ID, record=record)
-    assert world.logins.authorise(KEY.pub_openssh(), "member", PEER).must_prove_mesh_key == needs_proof
 
 
 def test_link_of_a_member_that_was_removed_after_its_login_is_closed(world: World) -> None:

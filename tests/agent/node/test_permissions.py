@@ -100,7 +100,7 @@ METHODS: dict[str, set[str]] = {
     "test_contact": OPERATING,
     "mask_secrets": OPERATING,
     **dict.fromkeys(("own_contacts", "own_test_contact", "secret_values", "keep_secret"), MEMBER),
-    **dict.fromkeys(("own_operators", "own_lock_out"), MEMBER),
+    **dict.fromkeys(("own_operators", "own_lock_out", "own_kept_out"), MEMBER),
     **dict.fromkeys(("prove_mesh_key", "vouch"), PEOPLE),
     **dict.fromkeys(("nodes", "meshes", "watch", "resolve", "doctor", "keys", "operators", "audit"), PEOPLE),
     **dict.fromkeys(

@@ -18,15 +18,17 @@ from tests.waiting import async_wait_until
 SERVER = Identity.from_seed(b"s" * 32)
 CLIENT = Identity.from_seed(b"c" * 32)
 STRANGER = Identity.from_seed(b"x" * 32)
+MESH_KEYS = (b"mesh key",)
 
 
 def admit_client(key_line: str, username: str, addr: Addr) -> Login | None:
-    """Lets CLIENT in as a member, and nobody else."""
+    """Lets CLIENT in, and nobody else. A plain SSH client can't prove the mesh key, so it logs in as `backbone`."""
     if key_line != CLIENT.pub_openssh():
         return None
     pub = raw_ed25519(base64.b64decode(key_line.split()[1]))
     assert pub is not None
-    return Login("member", node_id(pub), pub, f"as {username}", None, key_line)
+    kind = "backbone" if username == "backbone" else "member"
+    return Login(kind, node_id(pub), pub, f"as {username}", None, key_line)
 
 
 async def echo(link: Link, params) -> Any:
@@ -62,7 +64,7 @@ async def listening(
     on_link: Callable[[Link], None] | None = None,
     on_refused: Callable[[str, Addr, str | None], None] | None = None,
     receive: StartSessionHandler | None = None,
-    mesh_keys: Sequence[bytes] = (),
+    mesh_keys: Sequence[bytes] = MESH_KEYS,
 ) -> AsyncIterator[tuple[Listener, Addr]]:
     sock = bound()
     addr = sock.getsockname()
@@ -91,6 +93,7 @@ async def dial_as_client(addr: Addr, methods: Mapping[str, Handler] = METHODS, *
             "username": "member",
             "expect_pub": SERVER.pub,
             "methods": methods,
+            "mesh_keys": MESH_KEYS,
             **more,
         },
     )

@@ -2,8 +2,8 @@
 
 import asyncio
 
-import msgspec
 import pytest
+from msgspec.structs import replace
 
 from agent.mesh.admission.keyring import OLD_KEYS_MAX
 from discovery.errors import Refused
@@ -15,17 +15,13 @@ OLD, NEW = b"old key", b"new key"
 FULL_RING = [bytes([number]) for number in range(OLD_KEYS_MAX + 2)]
 
 
-def admit_with_proof(key_line, username, addr):
-    return msgspec.structs.replace(admit_client(key_line, username, addr), must_prove_mesh_key=True)
-
-
 @pytest.mark.parametrize(
     ("client_keys", "server_keys"),
     [([OLD], [OLD]), ([OLD], [NEW, OLD]), ([NEW, OLD], [OLD]), ([OLD, NEW], [NEW]), (FULL_RING, FULL_RING)],
 )
 def test_one_shared_mesh_key_opens_the_link(client_keys, server_keys):
     async def run():
-        async with listening(authorise=admit_with_proof, mesh_keys=server_keys) as (_, addr):
+        async with listening(mesh_keys=server_keys) as (_, addr):
             link = await dial_as_client(addr, mesh_keys=client_keys)
             assert link.login.has_proven_mesh_key
             await link.close()
@@ -37,7 +33,7 @@ def test_one_shared_mesh_key_opens_the_link(client_keys, server_keys):
     ("options", "code"),
     [
         ({"mesh_keys": [OLD]}, "wrong_mesh_key"),
-        ({"username": "member"}, "no_mesh_key"),
+        ({"mesh_keys": []}, "no_mesh_key"),
         ({"username": "member:"}, "no_mesh_key"),
         ({"username": "member:,"}, "wrong_mesh_key"),
         ({"username": "member:\u00e9"}, "wrong_mesh_key"),
@@ -45,7 +41,7 @@ def test_one_shared_mesh_key_opens_the_link(client_keys, server_keys):
 )
 def test_client_without_a_valid_mesh_key_is_refused(options, code):
     async def run():
-        async with listening(authorise=admit_with_proof, mesh_keys=[NEW]) as (listener, addr):
+        async with listening(mesh_keys=[NEW]) as (listener, addr):
             with pytest.raises(Refused) as refused:
                 await dial_as_client(addr, **options)
             assert refused.value.code == "login"
@@ -56,8 +52,11 @@ def test_client_without_a_valid_mesh_key_is_refused(options, code):
 
 @pytest.mark.parametrize("server_keys", [[], [OLD]])
 def test_server_without_a_valid_mesh_key_gets_no_link(server_keys):
+    def admit_without_proof(*login):
+        return replace(admit_client(*login), kind="knock")
+
     async def run():
-        async with listening(mesh_keys=server_keys) as (listener, addr):
+        async with listening(authorise=admit_without_proof, mesh_keys=server_keys) as (listener, addr):
             with pytest.raises(Refused, match="mesh key") as refused:
                 await dial_as_client(addr, mesh_keys=[NEW])
             assert refused.value.code == "host_key"
@@ -76,7 +75,7 @@ def test_proof_from_an_earlier_connection_is_refused(monkeypatch):
     monkeypatch.setattr("discovery.links.dialer.make_proof", first_proof)
 
     async def run():
-        async with listening(authorise=admit_with_proof, mesh_keys=[NEW]) as (_, addr):
+        async with listening(mesh_keys=[NEW]) as (_, addr):
             await (await dial_as_client(addr, mesh_keys=[NEW])).close()
             with pytest.raises(Refused, match="login"):
                 await dial_as_client(addr, mesh_keys=[NEW])

@@ -203,7 +203,7 @@ def test_last_of_the_allowed_keys_logs_in() -> None:
 # --- members that break the rules of a link
 
 
-async def raw_login(addr: Addr, username: str = "member", **options: Any) -> asyncssh.SSHClientConnection:
+async def raw_login(addr: Addr, username: str = "backbone", **options: Any) -> asyncssh.SSHClientConnection:
     return await asyncssh.connect(
         addr[0],
         addr[1],
@@ -353,7 +353,7 @@ def test_member_that_hangs_up_after_its_key_was_accepted_is_no_refused_login() -
         async with listening() as (listener, addr):
             keys = [to_asyncssh_key(CLIENT)]
             options: dict[str, Any] = {"known_hosts": None, "config": None, "agent_path": None}
-            (await asyncssh.connect(*addr, username="member", client_keys=keys, **options)).close()
+            (await asyncssh.connect(*addr, username="backbone", client_keys=keys, **options)).close()
             await async_wait_until(lambda: listener.counters["closed_early"] == 1)
             assert listener.counters["login"] == listener.counters["no_link"] == 0
 

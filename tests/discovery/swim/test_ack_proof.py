@@ -1,14 +1,12 @@
 from __future__ import annotations
 
-from hashlib import blake2b
-
 from discovery.identity import Identity, verify
 from discovery.shared_key import SharedKeys
 from discovery.swim.ack_proof import AckProofs
-from discovery.wire import MAC_BYTES, Ping
+from discovery.wire import Ping
 
 A, B, C = (Identity.from_seed(bytes([i]) * 32) for i in (1, 2, 3))
-FOR_MAC = Ping(1, 2, 3, 4, accepts_mac=True, mac_bytes=MAC_BYTES)
+FOR_MAC = Ping(1, 2, 3, 4, accepts_mac=True)
 
 
 def proofs_of(node: Identity) -> AckProofs:
@@ -34,15 +32,9 @@ def test_a_signature_convinces_everybody() -> None:
 
 
 def test_a_node_without_shared_keys_signs_whatever_is_accepted() -> None:
-    older = AckProofs(B.sign, verify, None)
-    assert not older.accepts_mac
-    assert verify(B.pub, b"ack", older.create(b"ack", A.pub, FOR_MAC))
-
-
-def test_a_node_of_0_3_0_gets_and_gives_the_whole_mac() -> None:
-    whole = blake2b(b"ack", key=SharedKeys(A.key).key_for(B.pub)).digest()
-    assert proofs_of(B).create(b"ack", A.pub, Ping(1, 2, 3, 4, accepts_mac=True)) == whole
-    assert proofs_of(A).is_valid(b"ack", B.pub, whole)
+    keyless = AckProofs(B.sign, verify, None)
+    assert not keyless.accepts_mac
+    assert verify(B.pub, b"ack", keyless.create(b"ack", A.pub, FOR_MAC))
 
 
 def test_a_mac_has_16_bytes_and_fewer_prove_nothing() -> None:

@@ -89,28 +89,6 @@ def test_load_requests_per_second_are_limited() -> None:
     assert count <= REQUESTS_BURST + 20 * REQUESTS_PER_S
 
 
-def test_member_of_an_older_build_takes_the_question_for_a_probe_and_its_answer_counts() -> None:
-    swim = with_members(1)
-    swim.request_loads(START)
-    (question,) = [m for _, m in sent(swim.drain()) if isinstance(m, wire.Ping) and m.looks]
-    ack = wire.Ack(question.nonce, IDS[1].id, 1, 1, bytes(64), 0, Vitals(cpu=7))
-    before = swim.members[IDS[1].id].last_seen
-    tell(swim, 1, ack, now=START + 0.5)
-    member = swim.members[IDS[1].id]
-    assert member.vitals == Vitals(cpu=7) and not swim.pending_loads
-    assert member.last_seen == before and not swim.counters, "an answer without a proof proves no life"
-
-
-def test_loads_gossiped_by_an_older_build_are_heard_and_not_passed_on() -> None:
-    swim = with_members(1, 2)
-    run(swim, START + 3)
-    for seq, cpu in ((5, 500), (4, 100)):
-        tell(swim, 1, wire.Load(IDS[2].id, 1, seq, Vitals(cpu=cpu)), now=START + 3)
-    tell(swim, 1, wire.Load(IDS[2].id, 9, 9, Vitals(cpu=100)), now=START + 3)
-    assert swim.members[IDS[2].id].vitals == Vitals(cpu=500)
-    assert not [m for _, m in sent(run(swim, START + 10)) if isinstance(m, wire.Load)]
-
-
 def test_load_requests_repeat_for_old_figures_and_end_when_nobody_looks() -> None:
     node = Observer(1)
     effects = []

@@ -97,7 +97,7 @@ class Checks:
         for other, key in self._world.node_keys.items():
             login = self._login(node, key, "member")
             has_mesh_key = not valid_keys.isdisjoint(self._stored_mesh_keys(other))
-            is_accepted = login is not None and (has_mesh_key or not login.must_prove_mesh_key)
+            is_accepted = login is not None and has_mesh_key
             if other.is_locked_out or other.mesh is not node.mesh:
                 assert not is_accepted, f"{node} accepts {other} as a member"
             elif other.is_connected and other is not node:

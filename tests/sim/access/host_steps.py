@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
 import shutil
 import tarfile
-
-import msgspec
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from unittest import mock
 
 from agent.core.api.admission import JoinBundle
 from agent.mesh.admission.bootstrap import create_mesh, join_mesh
+from discovery import versions
 from tests.sim.access.model import ADMIN, Grant, Invitation, Machine, Mesh, MeshFolder, Node, Operator, Roster
-from tests.sim.access.scene import Scene
+from tests.sim.access.scene import RELOAD_S, Scene
 from tests.stored import deployed
 from tui.ops.mesh_keys import fetch_join_bundle, local_join_bundle
 from tui.ops.scope import Scope
@@ -122,11 +126,31 @@ def rotate_key(scene: Scene) -> None:
     keep_old = len(mesh.valid_keys) < 4 and scene.chance(0.4)
     retire = "6h" if keep_old else "1s"
     scene.log.append(f"{admin} rotates the key of {mesh.name}, with --retire {retire}")
-    scene.world.qd_as(admin, via, "rotate-key", "--retire", retire, "--yes").json()
+    command = ("rotate-key", "--retire", retire, "--yes")
+    others = [node for node in scene.model.connected_hosts(mesh) if node is not via]
+    if others and mesh.roster.revoked:
+        with _another_version(scene, others[0]):
+            assert "old_build" in scene.world.qd_as(admin, via, *command).stderr
+    scene.world.qd_as(admin, via, *command).json()
     if admin.machine.folders[mesh].key < mesh.key:
         scene.replace_keys(admin.machine, own_key=None)
     receivers = [admin.machine, *(node.machine for node in scene.model.connected(mesh))]
     scene.model.replace_mesh_key(mesh, receivers, keep_old=keep_old)
+
+
+@contextmanager
+def _another_version(scene: Scene, node: Node) -> Iterator[None]:
+    """Makes a running node advertise the previous version."""
+
+    async def advertise(level: int) -> None:
+        pool = scene.world.running[node].components.gossip.pool
+        pool.swim.update_self(time.monotonic(), level=level)
+        pool.flush()
+        await asyncio.sleep(RELOAD_S)
+
+    scene.world.loop.run_until_complete(advertise(versions.LEVEL - 1))
+    yield
+    scene.world.loop.run_until_complete(advertise(versions.LEVEL))
 
 
 # --- new machines
@@ -136,17 +160,28 @@ def deploy(scene: Scene) -> None:
     admin, via = scene.choose_admin()
     _require_room(scene, via.mesh)
     host = _choose_newcomer(scene, via.mesh, is_laptop=False)
-    is_old_inviter = scene.chance(0.3)
-    sent = ", which sends its operators as 0.6.0 did" if is_old_inviter else ""
-    scene.log.append(f"{admin} deploys {host.name} through {via}{sent}")
+    is_too_old_at_first = scene.chance(0.3)
+    detour = ", first with an agent that is too old" if is_too_old_at_first else ""
+    scene.log.append(f"{admin} deploys {host.name} through {via}{detour}")
     bundle = _fetch_bundle(scene, admin, via)
-    if is_old_inviter:
-        lines = scene.world.home(via.machine).operators_file.read_text().splitlines()
-        bundle = msgspec.structs.replace(
-            bundle, operators=[line for line in lines if not line.startswith("#")]
-        )
     _install(scene, host, via.mesh, bundle, via.folder.for_new_host())
-    scene.start(Node(host, via.mesh))
+    node = Node(host, via.mesh)
+    if is_too_old_at_first:
+        _run_too_old_agent(scene, node, via)
+    scene.start(node)
+
+
+def _run_too_old_agent(scene: Scene, node: Node, seed: Node) -> None:
+    world = scene.world
+    with mock.patch.object(versions, "LEVEL", versions.OLDEST_PEER_LEVEL - 1):
+        world.start(node)
+    world.run_for(RELOAD_S)
+    node_id = world.node_keys[node].id
+    assert not any(node_id in each.components.gossip.swim.members for each in world.running.values())
+    assert node_id in [
+        record.id for record in world.running[seed].components.gossip.swim.kept_out(time.monotonic())
+    ]
+    world.stop(node)
 
 
 def redeploy(scene: Scene) -> None:
@@ -235,7 +270,6 @@ def _deploy_first_host(scene: Scene, laptop: Machine, mesh: Mesh) -> None:
     host = _choose_newcomer(scene, mesh, is_laptop=False)
     scene.log[-1] += f", and deploys {host.name}"
     bundle = local_join_bundle(scene.world.home(laptop), mesh.name)
-    assert bundle.operators == [], "an older host would copy these operators"
     _install(scene, host, mesh, bundle, laptop.folders[mesh])
     scene.start(Node(host, mesh))
 
@@ -251,9 +285,7 @@ def _fetch_bundle(scene: Scene, admin: Operator, via: Node) -> JoinBundle:
         async with await scope.attach() as client:
             return await fetch_join_bundle(scope, client)
 
-    bundle = world.loop.run_until_complete(fetch())
-    assert bundle.operators == [], "an older host would copy these operators"
-    return bundle
+    return world.loop.run_until_complete(fetch())
 
 
 def _install(scene: Scene, machine: Machine, mesh: Mesh, bundle: JoinBundle, source: MeshFolder) -> None:

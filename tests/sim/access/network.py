@@ -75,10 +75,8 @@ class Network:
             raise Refused("host_key", f"{addr} has a different host key")
         login = listener.authorise(_offered_line(identity), username, OFFICE)
         shares_mesh_key = not set(mesh_keys).isdisjoint(listener.mesh_keys())
-        if login is None or (login.must_prove_mesh_key and not shares_mesh_key):
+        if login is None or (login.kind == "member" and not shares_mesh_key):
             raise Refused("login", f"{addr} does not accept the key")
-        if username == "member" and mesh_keys and not shares_mesh_key:
-            raise Refused("host_key", f"{addr} has no valid mesh key")
         kind = "backbone" if username == "backbone" else "member"
         host = Login(
             kind,

@@ -4,8 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from agent.chain.admin.admin_state import AdminState, Revocation, parse_grant
-from agent.chain.hlc import BEGINNING, Position
+from agent.chain.admin.admin_state import AdminState, parse_grant
 from agent.core.ops.operators_file import Operators
 from agent.mesh.access.authority import Authority
 from agent.mesh.access.invitation_rules import InvitationRules
@@ -32,7 +31,7 @@ def test_invitation_follows_the_current_role_of_its_author(tmp_path, options, wo
     state = AdminState(roster={grant.fingerprint: grant})
     authority = Authority(Operators(tmp_path / "authorized_operators"), lambda: state)
     ring = SimpleNamespace(primary=MESH_KEY, secrets=lambda: [MESH_KEY])
-    rules = InvitationRules(authority, lambda: state, lambda: ring, is_locking_out=lambda: False)
+    rules = InvitationRules(authority, lambda: ring, is_locking_out=lambda: False)
     invitation = Invitation(bytes(32), 0, 1, "ops", author=blob_of(KEY), mesh_key=rules.current_key())
     assert rules.withdrawal_reason(invitation) == (
         None if works else "the key that issued it is no longer an admin"
@@ -45,25 +44,15 @@ SETTLED_RING = Ring(mesh="lab", generation=2, primary=b"n" * 32)
 
 
 @pytest.mark.parametrize(
-    ("ring", "names_key", "revoked_ms", "is_locking_out", "reason"),
+    ("ring", "is_locking_out", "reason"),
     [
-        (FIRST_RING, True, 99, True, "locked out"),
-        (SWITCHED_RING, True, 99, False, "works"),
-        (SETTLED_RING, True, 99, False, "mesh key was replaced"),
-        (FIRST_RING, False, 99, False, "works"),
-        (SWITCHED_RING, False, 99, False, "mesh key was replaced"),
-        (FIRST_RING, False, 100, False, "no longer an admin"),
+        (FIRST_RING, True, "locked out"),
+        (SWITCHED_RING, False, "works"),
+        (SETTLED_RING, False, "mesh key was replaced"),
     ],
 )
-def test_invitation_without_an_author_ends_with_a_lock_out_its_mesh_key_or_a_later_revocation(
-    ring, names_key, revoked_ms, is_locking_out, reason
-):
-    cuts = {
-        key: Revocation(key, BEGINNING, "ops", None, Position(ms, 0, 0, 0))
-        for key, ms in (("a", 1), ("b", revoked_ms))
-    }
-    rules = InvitationRules(None, lambda: AdminState(cuts=cuts), lambda: ring, lambda: is_locking_out)
-    invitation = Invitation(
-        bytes(32), 100, 200, "ops", mesh_key=key_checksum(MESH_KEY) if names_key else None
-    )
+def test_invitation_ends_with_a_lock_out_or_its_mesh_key(ring, is_locking_out, reason):
+    authority = SimpleNamespace(authorize_replicated=lambda author, now_ms: SimpleNamespace(role="admin"))
+    rules = InvitationRules(authority, lambda: ring, lambda: is_locking_out)
+    invitation = Invitation(bytes(32), 100, 200, "ops", blob_of(KEY), key_checksum(MESH_KEY))
     assert reason in (rules.withdrawal_reason(invitation) or "works")

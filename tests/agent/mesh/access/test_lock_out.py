@@ -10,7 +10,6 @@ from agent.chain.admin.admin_state import AdminState, LockOut
 from agent.core.api.admission import LockOutStatus
 from agent.mesh.access.lock_out import LATE_LINKS_S, LockOutGuard
 from discovery.identity import id_text
-from discovery.levels import LOCK_OUTS
 from tests.refusals import refusal_code
 
 OWN, REMAINING, STOLEN, UNLISTED = NODES = (1, 2, 3, 4)
@@ -79,9 +78,9 @@ def test_stolen_node_that_left_before_the_lock_out_counts_as_expelled():
     assert guard.is_expelled(STOLEN)
 
 
-def finish_lock_out(*, statuses=(("op", 2),), op_id="op", own_generation=2, level=LOCK_OUTS, is_present=True):
+def finish_lock_out(*, statuses=(("op", 2),), op_id="op", own_generation=2, is_present=True):
     """Waits for the remaining host, which reports these statuses in turn, before a key of generation 4 is sent."""
-    member = Mock(id=REMAINING, record=Mock(level=level))
+    member = Mock(id=REMAINING)
     member.record.name = "web-2"
     pool = Mock()
     pool.swim = Mock(local=Mock(id=OWN), members={}, present={REMAINING: member} if is_present else {})
@@ -105,7 +104,6 @@ def finish_lock_out(*, statuses=(("op", 2),), op_id="op", own_generation=2, leve
     [
         ({}, None),
         ({"statuses": [(None, 2), ("op", 2)]}, None),
-        ({"statuses": [], "level": LOCK_OUTS - 1}, None),
         ({"statuses": []}, "no_answer"),
         ({"statuses": [("earlier", 2)]}, "no_answer"),
         ({"is_present": False}, "no_answer"),

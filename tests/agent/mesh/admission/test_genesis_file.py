@@ -80,7 +80,7 @@ def test_invalid_file_is_named_with_the_repair(home, content):
         load_genesis(home, "alpha")
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 def test_file_saved_by_a_windows_editor_has_the_same_keys(home, encoding):
     home.mesh_genesis_file("alpha").write_bytes(GENESIS.replace("\n", "\r\n").encode(encoding))
     assert load_genesis(home, "alpha") == GENESIS

@@ -394,15 +394,15 @@ def test_home_that_joins_holds_what_the_inviter_holds(homes: tuple[Home, Home]) 
     assert has_same_mesh(other, glance(one)) is True
 
 
-def test_home_that_joins_lists_only_its_own_key_whatever_an_older_inviter_sends(
+def test_home_that_joins_lists_only_its_own_key_whatever_the_inviter_sends(
     homes: tuple[Home, Home],
 ) -> None:
     one, other = homes
     assert bundle(one).operators == []
-    of_older_inviter = msgspec.structs.replace(
+    with_operators = msgspec.structs.replace(
         bundle(one), operators=one.operators_file.read_text().splitlines()
     )
-    join_mesh(other, "alpha", of_older_inviter, [])
+    join_mesh(other, "alpha", with_operators, [])
     listed = {line.key.parts[0]: line.role for line in parse_operators(other.operators_file.read_text())[0]}
     assert listed == {read_identity(other.operator_key_file, "key").pub: "admin"}
     assert other.mesh_genesis_file("alpha").read_text() == one.mesh_genesis_file("alpha").read_text()

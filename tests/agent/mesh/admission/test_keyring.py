@@ -35,6 +35,7 @@ from discovery.errors import LocalError, Refused, RemoteError, Unreachable
 from discovery.identity import Identity, verify
 from discovery.lifecycle import State
 from discovery.seal import Keyring, Opener, Sealer, UnknownKey
+from discovery.versions import LEVEL
 from tests.waiting import async_wait_until
 
 A, B, C = (bytes([n]) * 32 for n in (1, 2, 3))
@@ -256,7 +257,7 @@ class Mesh:
         self.reported: dict[int, list[tuple[str, int]]] = {}
         self.tasks: list[asyncio.Task[None]] = []
         for node in range(1, count + 1):
-            record = SimpleNamespace(name=f"n{node}")
+            record = SimpleNamespace(name=f"n{node}", level=LEVEL, is_host=True)
             self.members[node] = SimpleNamespace(id=node, present=True, record=record, state=State.ALIVE)
         for node in self.members:
             path = place / str(node) / "mesh.key"

@@ -70,7 +70,7 @@ def test_nodes_without_valid_answer_are_reported(monkeypatch: pytest.MonkeyPatch
     assert [member.record.name for member, _ in answers.received] == ["well", "none"]
     assert [row for _, row in answers.rows()] == [{"name": "web"}]
     fields = answers.missing.fields()
-    assert fields["silent"] == ["away", "busy", "odd", "old", "stopped"], "all that 0.3.0 reads"
+    assert fields["silent"] == ["away", "busy", "odd", "old", "stopped"]
     assert Unanswered.read(fields).lines() == [
         "no response from 3 nodes: away, odd, stopped",
         "busy refused: too many calls (busy)",

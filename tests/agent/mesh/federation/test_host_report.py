@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from msgspec.structs import replace
 
 from agent.chain.admin.admin_state import Planned
-from agent.mesh.federation.host_report import infer_report, running_host_grace_s
+from agent.mesh.federation.host_report import running_host_grace_s
 from discovery.lifecycle import State
-from discovery.summary import HostReport
-from tests.agent.mesh.federation.test_watch_table import sighting
 from tests.discovery.test_member import record
 
 NOW_MS = 10_000_000
@@ -39,21 +35,3 @@ def test_running_host_may_go_silent_only_as_planned(
     fields: dict[str, Any], planned: dict[str, Planned], may_be_stopping: bool, grace_s: int | None
 ) -> None:
     assert running_host_grace_s(record(**fields), planned, NOW_MS, may_be_stopping=may_be_stopping) == grace_s
-
-
-@pytest.mark.parametrize(
-    ("publisher", "counts", "report"),
-    [
-        ("shop-1", {State.ALIVE: 2}, HostReport(2, 2, 0, True)),
-        ("shop-1", {State.DRAINING: 2}, HostReport(2, 2, None, True)),
-        ("shop-1", {State.DRAINING: 1, State.DEAD: 1}, HostReport(1, 2, 0, True)),
-        ("shop.console.684dbd", {State.ALIVE: 1}, HostReport(0, 0, 0, False)),
-        ("shop.console.684dbd", {State.ALIVE: 1, State.DEAD: 2}, HostReport(0, 2, 0, False)),
-    ],
-)
-def test_report_of_an_older_publisher_follows_from_its_counts(
-    publisher: str, counts: dict[State, int], report: HostReport
-) -> None:
-    summary = replace(sighting(0).summary, publisher_name=publisher, counts=counts)
-    listing: Any = SimpleNamespace(summary=summary, members={})
-    assert infer_report(listing, ()) == report

@@ -49,8 +49,6 @@ def test_mesh_that_ended_with_a_console_or_a_killed_node_is_not_missed() -> None
     missing = MissingNodes(SimpleNamespace(meshes={"beta": SimpleNamespace(members={}, expired=False)}))  # type: ignore[arg-type]
     missing.add_departed("beta", [node("eye", 0, "console"), node("killed", 0)], now=100.0)
     assert (states(missing), missing.deadline, missing.has_overdue_nodes("beta")) == ({}, inf, False)
-    missing.add_departed("beta", [node("old", None)], now=101.0)
-    assert missing.has_overdue_nodes("beta"), "0.2.0 doesn't say why it left"
 
 
 def running_mesh(*nodes: RemoteNode) -> tuple[MissingNodes, dict[int, RemoteNode]]:

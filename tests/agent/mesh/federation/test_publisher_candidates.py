@@ -59,7 +59,7 @@ def test_candidates_are_present_gateways_and_consoles() -> None:
 
 def test_candidates_without_gateway_or_console_are_few_stand_ins() -> None:
     known = [member(number, "compute") for number in range(3, 9)]
-    world = World(member(2, "compute", fresh=None), *known, kind="compute")
+    world = World(*known, kind="compute")
     assert world.update() == {"web1", "web3", "web4", "web5"}
 
 

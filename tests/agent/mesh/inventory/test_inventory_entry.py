@@ -72,7 +72,9 @@ def test_killed_node_is_not_missed_but_its_next_life_is() -> None:
     killed = Ended(NOW_MS + 50)
     assert is_expected_away(entry(host="a", start_ms=NOW_MS, gone=left()), killed)
     assert not is_expected_away(entry(host="a", life=2, start_ms=NOW_MS + 51, gone=left()), killed)
-    assert is_expected_away(entry(met_ms=NOW_MS, gone=left()), killed), "an older build tells no start"
+    assert is_expected_away(entry(met_ms=NOW_MS, gone=left()), killed), (
+        "without a card, the first sighting counts"
+    )
 
 
 def test_forgotten_node_stays_so_whatever_a_host_that_was_off_still_keeps_of_it() -> None:
@@ -145,7 +147,7 @@ def test_word_that_its_node_did_not_sign_is_refused() -> None:
     ids=[
         "shut down",
         "taken out",
-        "left with 0.2.0",
+        "left without announcing a return",
         "workstation off",
         "seen to die",
         "seen to die although never missed when off",
@@ -153,7 +155,7 @@ def test_word_that_its_node_did_not_sign_is_refused() -> None:
         "went while all others were off",
         "never missed and went while all others were off",
         "suspended",
-        "0.2.0 went while all others were off",
+        "announced no return, and went while all others were off",
     ],
 )
 def test_node_away_counts_as_dead_from_the_time_that_its_goodbye_allows(

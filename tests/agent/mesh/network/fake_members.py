@@ -112,7 +112,7 @@ class FakeMesh:
         self.hear(member, wire.Update(member.says(state=moved)))
 
     def load(self) -> None:
-        """Changes the load of a member. It is sent unasked, as older builds do."""
+        """Changes the load of a member, as if it responded to a load request."""
         member = self.rng.choice(self.members)
         self.hear(member, wire.Load(member.key.id, 1, time.monotonic_ns(), member.vitals))
 

@@ -18,7 +18,6 @@ from agent.mesh.network.relay_choice import relays_among
 from agent.mesh.network.router import Router
 from discovery.gossip_pool import GossipPool
 from discovery.identity import Identity, node_id, raw_ed25519
-from discovery.levels import LEVEL
 from discovery.lifecycle import State
 from discovery.links import Link, Listener, Login
 from discovery.links.limits import LoginKind
@@ -78,7 +77,7 @@ class NetworkNode:
         self.gossip = Gossip()
         self.listed = {"alpha", "beta", "gamma"}
         self.strangers: set[str] = set()
-        self.state, self.level, self.outside = State.ALIVE, LEVEL, b""
+        self.state, self.outside = State.ALIVE, b""
         self.relay = Relay(
             name=name,
             mesh=mesh,
@@ -141,7 +140,6 @@ class NetworkNode:
             version=1,
             state=State.ALIVE,
             addrs=[self.addr],
-            level=self.level,
             outside=self.outside,
         )
         now = time.monotonic()

@@ -148,7 +148,13 @@ def test_tunnels_over_limit_are_refused_until_others_close() -> None:
             request = {"target": id_text(target.member.id)}
 
             async def link_as(identity: Identity, username: str) -> Link:
-                return await dial(gateway.addr, identity=identity, username=username, expect_pub=None)
+                return await dial(
+                    gateway.addr,
+                    identity=identity,
+                    username=username,
+                    expect_pub=None,
+                    mesh_keys=node.mesh_keys,
+                )
 
             person = await link_as(Identity.from_seed(b"p" * 32), "home")
             member = await link_as(node.identity, "member")

@@ -107,14 +107,10 @@ def test_member_behind_nat_is_called_through_any_node_that_has_a_link(caller_nam
 
 def test_member_that_once_answered_directly_is_called_through_another_host_in_the_end() -> None:
     async def run() -> None:
-        async with network("alpha-node", "alpha-between", "alpha-far") as (w, caller, between, target):
+        async with network("alpha-node", "alpha-between", "alpha-far") as (w, caller, _, target):
             w.wrong["alpha-node", "alpha-far"] = []
             known = target.member
             known.addr = target.addr
-            between.level = 3
-            with pytest.raises(Unreachable):
-                await caller.reach.call(known, raw("who"), {}, 60.0)
-            between.level = 4
             assert (await caller.reach.call(known, raw("who"), {}, 60.0))[1] == "relay"
 
     asyncio.run(run())
@@ -222,6 +218,8 @@ def test_target_without_the_mesh_key_is_refused(is_relayed: bool) -> None:
             if is_relayed:
                 w.part(("alpha-node", "alpha-far"))
             target.mesh_keys = [b"expired"]
+            # A login of this kind needs no proof, so only the caller can refuse.
+            target.listener.authorise = lambda *login: replace(target.authorise(*login), kind="knock")
             with pytest.raises(Refused, match="no valid mesh key"):
                 await answer_of(caller, target)
 

@@ -33,7 +33,7 @@ from discovery.identity import Identity, id_text, node_id, raw_ed25519
 from discovery.lifecycle import State
 from discovery.links import Link, Listener, Login, dial
 from discovery.member import Addr
-from tests.discovery.links.loopback_links import bound
+from tests.discovery.links.loopback_links import MESH_KEYS, bound
 from tests.waiting import async_wait_until
 
 MESH = "alpha"
@@ -177,6 +177,7 @@ class DataNode:
             sock,
             host_key=self.identity,
             authorise=self.world.authorise,
+            mesh_keys=lambda: MESH_KEYS,
             methods=Guard(self.id, "station").protect(
                 {
                     **self.data.methods(),
@@ -250,6 +251,7 @@ class DataNode:
                 other.addr,
                 identity=self.identity,
                 username="member",
+                mesh_keys=MESH_KEYS,
                 expect_pub=other.identity.pub,
                 methods=self.data.methods(),
             )

@@ -22,7 +22,7 @@ from agent.mesh.admission.rekey import local_nodes, replace_node_key
 from agent.process.event_log import wall_ms
 from agent.process.home import Home
 from agent.process.home.own_keys import back_up, key_fingerprint
-from discovery import levels
+from discovery import versions
 from discovery.errors import LocalError, QuarterdeckError, Refused
 from tui.cli.common import print_json, print_text
 from tui.cli.mesh_choice import choose_mesh
@@ -167,8 +167,6 @@ async def _is_admin(session: LockOutSession, *, quiet: bool = False) -> bool:
         roles = await allowed_roles(await session.signer(), client, client.id)
     except Refused as error:
         logger.debug("the request for the signer's roles was refused: %s", error.code)
-        if error.code == "unknown_method":
-            return True  # 0.1.0 doesn't report roles, but checks the role of the first command.
         if quiet:
             return False
         raise
@@ -192,9 +190,10 @@ async def _lock_out(
         suggest_mesh(mesh)
     plan = plan_theft(theft, view, await session.signer_keys(), _running_node_ids(scope.home), wall_ms())
     _check_plan(plan, command)
-    if plan.older:
+    if plan.to_upgrade:
         problems.append(
-            f"{levels.too_old(*_names(plan.older), to='lock out a machine')}, and repeat this command"
+            "the mesh keeps its key, and admits no other node until that key is replaced: "
+            f"{versions.other_version(*_names(plan.to_upgrade))}, and repeat this command"
         )
     for name in _names(plan.at_risk):
         problems.append(
@@ -208,7 +207,7 @@ async def _lock_out(
         stolen=sorted(set(theft.hosts.values())),
         new_key=None,
         revoked=[key.fingerprint for key in plan.revoke],
-        hosts=_names(plan.hosts),
+        hosts=[] if plan.to_upgrade else _names(plan.hosts),
         left_out=_names([*plan.offline, *plan.exposed, *plan.visitors]),
         secrets=[],
         contacts=[],
@@ -223,8 +222,7 @@ async def _lock_out(
         warning = f"first {REMOVE_SSH_KEYS}, or the thief can log in and read the new mesh key"
         require_yes(command, "continue?", *lines, warning)
 
-    # Connect to a host that stays in the mesh, preferably one whose version supports lock-outs.
-    await session.use_one_of(plan.coordinators or plan.hosts)
+    await session.use_one_of(plan.hosts)
     try:
         await _run_steps(session, theft, plan, report)
     except OSError as error:
@@ -269,7 +267,11 @@ def _plan_lines(plan: TheftPlan, theft: Theft, mesh: str) -> list[str]:
         lines.append(f"  keep trusting {label}")
     if theft.hosts:
         lines.append(f"  lock out {', '.join(sorted(set(theft.hosts.values())))} permanently")
-    if plan.coordinators:
+    if plan.to_upgrade:
+        lines.append(
+            f"  admit only these hosts, and keep the mesh key for now: {', '.join(_names(plan.hosts))}"
+        )
+    else:
         lines.append(f"  give a new mesh key only to: {', '.join(_names(plan.hosts))}")
     reasons = (
         ("offline", plan.offline),
@@ -304,10 +306,6 @@ async def _run_steps(session: LockOutSession, theft: Theft, plan: TheftPlan, rep
         _print_progress(scope, f"revoked {key_label(planned)}")
 
     await session.revoke(theft, on_revoked)
-    if not plan.coordinators:
-        logger.debug("keeping the mesh key, because no host can coordinate its replacement")
-        report["hosts"] = []
-        return
     own_consoles = _own_consoles(home, report["mesh"], await session.view()) if is_folder_stolen else {}
     await _replace_mesh_key(session, theft, plan, report, own_consoles)
     for host_id in theft.hosts:
@@ -320,20 +318,24 @@ async def _replace_mesh_key(
 ) -> None:
     """Gives a new mesh key to the plan's hosts, and locks out the stolen hosts and the node ids in `own_consoles`.
 
-    Hosts that don't receive the key are added to `plan.offline`.
+    Hosts that don't receive the key are added to `plan.offline`. During an upgrade, only the lock-out takes place.
     """
     scope = session.scope
-    remaining = await session.replace_mesh_key(
-        [host.id for host in plan.hosts], {*theft.hosts, *own_consoles}
-    )
+    remaining = {host.id for host in plan.hosts}
+    stolen = {*theft.hosts, *own_consoles}
+    if plan.to_upgrade:
+        await session.lock_out(remaining, stolen)
+    else:
+        remaining = await session.replace_mesh_key(remaining, stolen)
     KnownHosts(scope.home).leave_out_others(report["mesh"], remaining)
     failed = [host for host in plan.hosts if host.id not in remaining]
     plan.offline.extend(failed)
     report["left_out"] += _names(failed)
-    report["hosts"] = _names(host for host in plan.hosts if host.id in remaining)
     if theft.hosts:
         _print_progress(scope, f"locked out {', '.join(report['stolen'])}")
-    _print_progress(scope, f"gave a new mesh key to {', '.join(report['hosts'])}")
+    if not plan.to_upgrade:
+        report["hosts"] = _names(host for host in plan.hosts if host.id in remaining)
+        _print_progress(scope, f"gave a new mesh key to {', '.join(report['hosts'])}")
 
 
 def _rekey_local_nodes(home: Home, names: Iterable[str], report: LockOutReport) -> None:
@@ -397,10 +399,9 @@ async def _add_next_steps(
     steps = report["next_steps"]
     steps.append(f"if you haven't yet, {REMOVE_SSH_KEYS}, and then repeat this command")
     steps += await _spec_steps(client)
-    if levels.supports(client.hello, levels.SECRETS):
-        query = Query(mesh=client.mesh)
-        report["secrets"] = [secret.name for secret in (await client.fetch(SECRETS, query)).typed_rows()]
-        report["contacts"] = [contact.name for contact in (await client.fetch(CONTACTS, query)).typed_rows()]
+    query = Query(mesh=client.mesh)
+    report["secrets"] = [secret.name for secret in (await client.fetch(SECRETS, query)).typed_rows()]
+    report["contacts"] = [contact.name for contact in (await client.fetch(CONTACTS, query)).typed_rows()]
     for name in _names(plan.offline):
         steps.append(f"{name} is offline, and still trusts the thief: run `qd deploy {name}` when it is back")
     for name in _names(plan.exposed):
@@ -443,8 +444,6 @@ async def _spec_steps(client: Client) -> list[str]:
 
     Revoking a key doesn't stop the programs that a thief may have added to the spec.
     """
-    if not levels.supports(client.hello, levels.SECRETS):
-        return []
     query = Query(mesh=client.mesh)
     revoked = {key.fingerprint for key in (await client.fetch(OPERATORS, query)).typed_rows() if key.revoked}
     specs = (await client.fetch(SPECS, query)).typed_rows()

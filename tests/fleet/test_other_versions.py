@@ -1,0 +1,194 @@
+"""Tests membership, lock-outs and key rotation beside agents of 0.7.0, and beside agents that are too old."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+
+import pytest
+
+from discovery.versions import OLDEST_PEER_LEVEL
+from tests.fleet.harness import Agent
+from tests.fleet.machines import (
+    PATIENT,
+    Machine,
+    Site,
+    address,
+    fingerprint,
+    lock_out,
+    members,
+    wait_for_host_cards,
+    wait_for_members,
+    wait_for_role,
+)
+from tests.fleet.theft import accepted_logins, assert_locked_out, mesh_keys
+from tests.stored.releases import argv, code_of, environment
+from tests.waiting import wait_until
+
+pytestmark = pytest.mark.fleet
+
+TOO_OLD_AGENT = f"""
+import runpy
+from discovery import versions
+versions.LEVEL = {OLDEST_PEER_LEVEL - 1}
+runpy.run_module("agent.cli", run_name="__main__")
+"""
+
+
+@pytest.fixture(scope="module")
+def previous_code(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return code_of("0.7.0", tmp_path_factory.mktemp("previous") / "code")
+
+
+def restart_with(host: Machine, program: list[str], env: dict[str, str]) -> None:
+    agent = host.own
+    agent.stop()
+    agent.argv[: agent.argv.index("--home")] = program
+    agent.env = env
+    agent.start().wait("node.ready")
+
+
+def run_previous(host: Machine, code: Path) -> None:
+    settings = {name: value for name, value in host.env.items() if name.startswith("QD_")}
+    restart_with(host, argv("agent.cli"), environment(code, host.home) | settings)
+
+
+def run_too_old(host: Machine) -> None:
+    restart_with(host, [sys.executable, "-c", TOO_OLD_AGENT], host.env)
+
+
+def upgrade(host: Machine) -> None:
+    restart_with(host, [sys.executable, "-m", "agent.cli"], host.env)
+
+
+def doctor(site: Site, via: Machine) -> str:
+    return site.desk.qd("doctor", "--via", address(via.own), timeout_s=120).stdout
+
+
+def deaths(*agents: Agent) -> list[str]:
+    return [event["node"] for agent in agents for event in agent.of("node.changed", to="dead")]
+
+
+def test_member_that_returns_too_old_is_dead_and_named_until_its_upgrade(
+    site: Site, previous_code: Path
+) -> None:
+    """A host of 0.7.0 admits that agent, and reports it as running."""
+    current, previous, returning = site.deploy(
+        "web-1", "web-2", "web-3", flags=(*PATIENT, "--back-within", "10s")
+    )
+    run_previous(previous, previous_code)
+    run_too_old(returning)
+
+    wait_until(lambda: "web-3" in members(previous.own), "0.7.0 admits web-3")
+    current.own.wait("node.changed", node="web-3", to="dead")
+    wait_until(
+        lambda: "web-3 runs a version that is too old" in doctor(site, current), "the doctor names web-3"
+    )
+    assert members(current.own) == {"web-1", "web-2"}
+
+    upgrade(returning)
+    wait_for_members(current.own, previous.own, returning.own)
+    assert "too old" not in doctor(site, current)
+
+
+def test_new_agent_that_is_too_old_is_named_also_by_a_host_that_it_never_reached(site: Site) -> None:
+    seed, other = site.deploy("web-1", "web-2")
+    agent = site.enrol("web-3").agent("web-3", "--join", address(seed.own))
+    agent.argv[: agent.argv.index("--home")] = [sys.executable, "-c", TOO_OLD_AGENT]
+    agent.start()
+
+    wait_until(
+        lambda: "web-3 runs a version that is too old" in doctor(site, other), "the doctor names web-3"
+    )
+    assert members(seed.own) == members(other.own) == {"web-1", "web-2"}
+
+
+def test_key_rotation_reaches_0_7_0_until_a_revocation_and_then_waits_for_the_upgrade(
+    site: Site, previous_code: Path
+) -> None:
+    current, previous = site.deploy("web-1", "web-2")
+    run_previous(previous, previous_code)
+    wait_for_members(current.own, previous.own)
+    via = ("--via", address(current.own))
+    rotate = ("rotate-key", "--retire", "1s", "--yes", *via)
+
+    def rotate_on_both_hosts() -> set[bytes]:
+        before = mesh_keys(current)
+        site.desk.ok(*rotate)
+        wait_until(lambda: before.isdisjoint(mesh_keys(current) | mesh_keys(previous)), "the old key retires")
+        assert mesh_keys(previous) == mesh_keys(current)
+        return mesh_keys(current)
+
+    keys = rotate_on_both_hosts()
+
+    colleague = site.new_key("colleague")
+    site.desk.grant(colleague, "admin", *via)
+    wait_for_role([previous.own], colleague, "admin")
+    site.desk.ok("operators", "revoke", fingerprint(colleague), "--yes", *via)
+    wait_for_role([current.own, previous.own], colleague, None)
+    refused = site.desk.qd(*rotate)
+    assert refused.returncode != 0 and "(old_build)" in refused.stderr
+    for text in (refused.stderr, doctor(site, current)):
+        assert "new keys and secrets, and web-2 runs another version" in text and "qd deploy" in text
+    assert mesh_keys(current) == mesh_keys(previous) == keys
+
+    upgrade(previous)
+    wait_for_members(current.own, previous.own)
+    rotate_on_both_hosts()
+    assert deaths(current.own, previous.own) == []
+
+
+def test_host_of_0_7_0_that_missed_a_rotation_after_a_revocation_gets_the_key_by_its_upgrade(
+    site: Site, previous_code: Path
+) -> None:
+    current, previous = site.deploy("web-1", "web-2")
+    run_previous(previous, previous_code)
+    previous.own.stop()
+    via = ("--via", address(current.own))
+    colleague = site.new_key("colleague")
+    site.desk.grant(colleague, "admin", *via)
+    site.desk.ok("operators", "revoke", fingerprint(colleague), "--yes", *via)
+    old_keys = mesh_keys(previous)
+    site.desk.ok("rotate-key", "--yes", *via)
+
+    previous.own.start()
+    wait_for_members(current.own, previous.own)
+    assert "new keys and secrets, and web-2" in doctor(site, current)
+    assert mesh_keys(previous) == old_keys
+
+    upgrade(previous)
+    wait_until(lambda: mesh_keys(previous) == mesh_keys(current), "the upgraded host has the new key")
+
+
+def test_lock_out_beside_0_7_0_expels_the_thief_and_replaces_the_key_after_the_upgrade(
+    site: Site, previous_code: Path
+) -> None:
+    current, previous, stolen = site.deploy("web-1", "web-2", "web-3")
+    run_previous(previous, previous_code)
+    wait_for_members(current.own, previous.own, stolen.own)
+    wait_for_host_cards(previous.own)
+    remaining = [current.own, previous.own]
+    keys = mesh_keys(stolen)
+
+    report = lock_out(site.desk, "forget", "web-3", status=1)
+
+    (problem,) = report["problems"]
+    assert "web-2 runs another version" in problem and "qd deploy" in problem
+    assert report["hosts"] == [] and mesh_keys(current) == mesh_keys(previous) == keys
+    wait_for_members(*remaining)
+    assert [accepted_logins(stolen, host) for host in remaining] == [set(), set()]
+
+    upgrade(previous)
+    wait_for_members(*remaining)
+    assert lock_out(site.desk, "forget", "web-3")["hosts"] == ["web-1", "web-2"]
+    assert_locked_out([stolen], remaining)
+    assert set(deaths(*remaining)) <= {"web-3"}
+
+
+def test_lock_out_in_a_mesh_of_only_0_7_0_is_complete(site: Site, previous_code: Path) -> None:
+    host, stolen = site.deploy("web-1", "web-2")
+    run_previous(host, previous_code)
+    wait_for_members(host.own, stolen.own)
+
+    assert lock_out(site.desk, "forget", "web-2")["hosts"] == ["web-1"]
+    assert_locked_out([stolen], [host.own])
