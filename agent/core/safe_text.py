@@ -5,8 +5,6 @@ from __future__ import annotations
 import unicodedata
 from functools import lru_cache
 
-from discovery.text import clean as clean
-
 ELLIPSIS = "…"
 
 

@@ -46,11 +46,6 @@ def location_of(error: BaseException) -> str | None:
     return None
 
 
-def printable(text: str) -> str:
-    """Returns the text as one line of valid UTF-8, with a space for each control character."""
-    return clean(text)
-
-
 def _cause_of(error: BaseException) -> BaseException | None:
     if isinstance(error, BaseExceptionGroup):
         first: BaseException = error.exceptions[0]
