@@ -53,7 +53,7 @@ class Witnesses:
             raise RemoteError(f"{CONNECT_BACK.name}: a member and its ssh_port expected")
         addresses = await reachable_endpoints(
             access_endpoints(member.record.addrs, port),
-            RECHECK_TIMEOUT_S if request.get("again") else BASELINE_TIMEOUT_S,
+            RECHECK_TIMEOUT_S if request["again"] else BASELINE_TIMEOUT_S,
         )
         return {"open": msgspec.to_builtins(addresses)}
 

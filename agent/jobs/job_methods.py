@@ -45,7 +45,7 @@ class JobMethods:
 
     async def begin(self, link: Link, request: JobBeginRequest) -> Empty:
         """Starts this host's part of the job. Raises Refused as `JobManager.begin_turn` does."""
-        await self._jobs.begin_turn(_job_id(request), request.get("attempt") or 0)
+        await self._jobs.begin_turn(_job_id(request), request["attempt"])
         return {}
 
     async def unmet(self, link: Link, request: JobRequest) -> JobLacksResponse:

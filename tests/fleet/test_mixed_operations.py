@@ -73,8 +73,7 @@ def test_spec_on_trial_is_confirmed(fleet, code, old, spec, via):
     succeeds(run_released_qd(code, fleet, "apply", str(spec), "--yes", "--confirm", "10m"))
     add_new_host(fleet, old)
     wait_until(lambda: fleet.agents["new"].of("spec.applied"), "the new host has the spec")
-    (change,) = fleet.qd_json("confirm", "--via", via)
-    assert change["result"] == "done"
+    assert {row["result"] for row in fleet.qd_json("confirm", "--via", via)} == {"done"}
     wait_until(
         lambda: fleet.qd_json("confirm", "--dry-run", "--via", via) == [], "nothing awaits a confirmation"
     )

@@ -27,17 +27,13 @@ import sys
 import agent.mesh.network.probe
 from agent.core.lists.checks import KINDS
 from agent.core.ops.endpoint import CHECK_FORMS, parse_check_url
-from agent.spec.check_rules import required_level
-from agent.spec.compat import needed_levels, unsupported_keys
 from agent.spec.parser import read_spec
 from discovery.errors import LocalError
 
 text = '[[Check]]\nname = "mail"\nUrl = "SMTP://localhost"\n'
 assert parse_check_url("smtp://localhost").port == 25
 assert "smtp" in KINDS and "smtp://HOST" in CHECK_FORMS
-assert required_level(read_spec(text).check[0]) == 7
-assert list(needed_levels(text)) == [(7, "smtp://HOST in [[check]]")]
-assert unsupported_keys(text) == "smtp://HOST in [[check]]"
+assert read_spec(text).check[0].name == "mail"
 assert "agent.mesh.network.probe.smtp" not in sys.modules
 try:
     read_spec(text + "status = [200]")
@@ -73,7 +69,7 @@ def code(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return code
 
 
-def test_new_kind_has_its_port_keys_and_level_without_loading_its_probe(code: Path, tmp_path: Path) -> None:
+def test_new_kind_has_its_port_and_keys_without_loading_its_probe(code: Path, tmp_path: Path) -> None:
     argv = [sys.executable, "-P", "-c", DERIVED_PROPERTIES]
     done = subprocess.run(argv, env=environment(code, tmp_path), capture_output=True, text=True, timeout=60)
     assert "`status`: doesn't apply to smtp://" in done.stdout, done.stderr

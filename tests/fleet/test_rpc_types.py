@@ -19,7 +19,7 @@ from agent.core.api.watch import WATCH
 from agent.core.lists import LISTS
 from agent.core.lists.nodes import ListedNode
 from discovery.rpc import StreamMethod
-from tests.fleet.test_upgrade import released_agent
+from tests.fleet.test_upgrade import released_agent, run_released_qd
 from tests.stored.releases import code_of
 from tests.waiting import wait_until
 
@@ -82,13 +82,18 @@ async def check_rows(client):
 def test_responses_have_the_declared_types(fleet, tmp_path, version):
     if version == "today":
         agent = fleet.agent("a").start()
+        victim = fleet.agent("b", join=agent).start()
     else:
-        agent = released_agent(fleet, "a", code_of(version, tmp_path / "code")).start()
-    victim = fleet.agent("b", join=agent).start()
+        code = code_of(version, tmp_path / "code")
+        agent = released_agent(fleet, "a", code).start()
+        victim = released_agent(fleet, "b", code, join=agent).start()
     fleet.converged([agent, victim])
     spec = tmp_path / "spec.toml"
     spec.write_text(DAEMONS_SPEC)
-    fleet.qd("apply", str(spec), "--yes")
+    if version == "today":
+        fleet.qd("apply", str(spec), "--yes")
+    else:
+        run_released_qd(code, fleet, "apply", str(spec), "--yes")
     wait_until(lambda: all(row["failures"] for row in fleet.rows(agent).values()), "a daemon has failed")
     victim.signal(signal.SIGKILL)
     wait_until(lambda: fleet.rows(agent)["b"]["state"] == "dead", "b is dead", 60)

@@ -326,9 +326,9 @@ def parse_grant(line: str, **grant_fields: Any) -> tuple[Grant, Line]:
             "its expiry-time has no Z, so each host would read it in its own time zone; add the Z"
         )
     # Accepting these options would make void grants in the admin chain valid, and so change who is an operator.
-    if parsed.newer:
+    if parsed.ineffective:
         raise LocalError(
-            f"a mesh's operators can't have {', '.join(parsed.newer)}; remove that, it has no effect"
+            f"a mesh's operators can't have {', '.join(parsed.ineffective)}; remove that, it has no effect"
         )
     key: PublicKey = parsed.key
     return Grant(key.fingerprint, line, parsed.role, parsed.comment, **grant_fields), parsed

@@ -23,8 +23,8 @@ class AuditRecord(TypedDict):
     fingerprint: str | None
     position: list[int | str] | None
     """Position on the admin chain."""
-    subject: NotRequired[str | None]
-    code: NotRequired[str | None]
+    subject: str | None
+    code: str | None
     status: NotRequired[int | None]
     """Exit status of a command."""
     message: NotRequired[bytes | None]
@@ -46,7 +46,7 @@ class AuditPage(TypedDict):
 
 
 class AuditResponse(AuditPage, UnansweredFields):
-    notes: NotRequired[list[NoteFields]]
+    notes: list[NoteFields]
 
 
 class AuditLog(UnansweredFields):

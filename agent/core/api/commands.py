@@ -1,6 +1,6 @@
 """RPC methods that run commands on a host and copy files to a host."""
 
-from typing import NotRequired, TypedDict
+from typing import TypedDict
 
 from agent.core.api.operations import SignedRequest, TargetRequest
 from agent.core.self_test_result import SelfTestResult
@@ -48,7 +48,7 @@ class RunResumeRequest(TargetRequest):
 class ConnectBackRequest(TypedDict):
     ssh_port: int
     """Port of the caller's sshd."""
-    again: NotRequired[bool]
+    again: bool
     """False for the connection test before a change, and True for the test after it."""
 
 

@@ -31,7 +31,7 @@ class HostRuntime(TypedDict):
 
 class DoctorResponse(UnansweredFields):
     checks: list[DoctorCheck]
-    hosts: NotRequired[dict[str, HostRuntime]]
+    hosts: dict[str, HostRuntime]
     """By node name."""
 
 

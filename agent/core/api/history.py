@@ -1,6 +1,6 @@
 """Methods that read the recorded metrics of one node, or of one of its services."""
 
-from typing import Annotated, NotRequired, TypedDict
+from typing import Annotated, TypedDict
 
 import msgspec
 
@@ -38,7 +38,7 @@ class LoadSeries(TypedDict):
     mem: list[int | None]
     mem_most: list[int | None]
     disk: list[int | None]
-    figures: NotRequired[dict[str, list[int | None]]]
+    figures: dict[str, list[int | None]]
     """The time series of the metrics in `HOST_METRICS`."""
 
 

@@ -13,7 +13,7 @@ class JobRequest(TypedDict):
 
 
 class JobBeginRequest(JobRequest):
-    attempt: NotRequired[int | None]
+    attempt: int
 
 
 class JobLacksResponse(TypedDict):

@@ -99,15 +99,15 @@ class NodePage(TypedDict):
     age_ms: int | None
     why: list[Event]
     """Recent events about the node."""
-    did: NotRequired[list[Event] | None]
+    did: list[Event] | None
     """Recent events about the node's daemons and their placement."""
     wants: list[EmittedAction] | None
     held_back: list[HeldBackStep] | None
     local: LifecycleStatus | None
     backpressure: bool | None
     counters: dict[str, int] | None
-    code: NotRequired[CodeInfo | None]
-    self_test: NotRequired[SelfTestInfo | None]
+    code: CodeInfo | None
+    self_test: SelfTestInfo | None
     changes: NotRequired[ListRows | None]
     """Rows of the list `changes`, from the hour before the node's problem began."""
     last_vitals: NotRequired[LastVitals | None]

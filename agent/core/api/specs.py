@@ -45,13 +45,13 @@ class SpecResponse(TypedDict):
     content: bytes | None
     withheld: bool
     """True if the caller may not read `content`."""
-    unconfirmed: NotRequired[UnconfirmedChange | None]
+    unconfirmed: UnconfirmedChange | None
     nodes: SpecReach
     keeps: dict[str, list[str]]
     """Names of the daemons that stay on each node, by node id."""
-    running: NotRequired[dict[str, list[str]]]
+    running: dict[str, list[str]]
     """Names of the daemons that run on each node and could run elsewhere, by node id."""
-    stopped: NotRequired[dict[str, dict[str, str]]]
+    stopped: dict[str, dict[str, str]]
     """Daemon → node id → the operator who stopped the daemon there."""
     wall_ms: int
     mesh: str

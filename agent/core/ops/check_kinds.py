@@ -1,6 +1,6 @@
 """The table of the kinds of URL checks. Pure.
 
-URL parsing, spec validation, version checks, the `kind` column and the choice of the probe all derive from this table.
+URL parsing, spec validation, the `kind` column and the choice of the probe all derive from this table.
 CONTRIBUTING.md shows how to add a kind.
 """
 
@@ -9,8 +9,6 @@ from __future__ import annotations
 from typing import Literal
 
 import msgspec
-
-from discovery import levels
 
 
 class CheckKind(msgspec.Struct, frozen=True):
@@ -22,8 +20,6 @@ class CheckKind(msgspec.Struct, frozen=True):
     """The URL's syntax as error messages show it, such as `tcp://HOST:PORT`."""
     probe: str
     """The probe function as `module:function` within `agent.mesh.network.probe`. It is imported at its first use."""
-    level: int
-    """The version level that a node needs to read and run such a check."""
     default_port: int | None = None
     """None if the URL must include a port, or if the transport has no ports."""
     keys: tuple[str, ...] = ()
@@ -38,17 +34,17 @@ HTTP_KEYS = ("contains", "status", "secrets", "method", "body", "headers", "abse
 TLS_KEYS = ("verify", "tls_name")
 
 CHECK_KINDS: dict[str, CheckKind] = {
-    "https": CheckKind("http", "https://HOST/PATH", "http_probe:probe_http", levels.CHECKS,
+    "https": CheckKind("http", "https://HOST/PATH", "http_probe:probe_http",
         default_port=443, keys=(*HTTP_KEYS, *TLS_KEYS), uses_tls=True, path="request"),
     # `verify` applies because http may redirect to https.
-    "http": CheckKind("http", "http://HOST/PATH", "http_probe:probe_http", levels.CHECKS,
+    "http": CheckKind("http", "http://HOST/PATH", "http_probe:probe_http",
         default_port=80, keys=(*HTTP_KEYS, "verify"), path="request"),
-    "tcp": CheckKind("tcp", "tcp://HOST:PORT", "prober:probe_connection", levels.CHECKS),
-    "tls": CheckKind("tls", "tls://HOST:PORT", "prober:probe_connection", levels.CHECKS,
+    "tcp": CheckKind("tcp", "tcp://HOST:PORT", "prober:probe_connection"),
+    "tls": CheckKind("tls", "tls://HOST:PORT", "prober:probe_connection",
         keys=TLS_KEYS, uses_tls=True),
-    "dns": CheckKind("dns", "dns://[SERVER/]NAME", "dns_probe:probe_dns", levels.CHECKS,
+    "dns": CheckKind("dns", "dns://[SERVER/]NAME", "dns_probe:probe_dns",
         default_port=53, keys=("contains",), transport="udp", path="dns_name"),
-    "ping": CheckKind("ping", "ping://HOST", "ping:probe_ping", levels.CHECKS, transport="icmp"),
+    "ping": CheckKind("ping", "ping://HOST", "ping:probe_ping", transport="icmp"),
 }  # fmt: skip
 """The kinds by URL scheme, in the order in which messages list them."""
 

@@ -16,7 +16,6 @@ import msgspec
 from msgspec import Meta
 
 from agent.core.ops.exec_args import DURATION_MAX_MS, SHOWN_CHARS, Argument
-from discovery import levels
 from discovery.time_units import HOUR_MS
 
 HOSTS_MAX = 500
@@ -111,15 +110,6 @@ class JobArgs(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     """Time for which a started service must keep running before the job continues. None means SETTLE_MS."""
     patch: PatchArgs | None = None
     images: ImageArgs | None = None
-
-    @property
-    def level(self) -> int:
-        """The lowest protocol level that a node must support to decode this job. Newer options raise it."""
-        if self.images is not None:
-            return levels.IMAGE_UPDATES
-        if self.patch is not None:
-            return levels.PATCHING
-        return levels.JOBS if self.settle_ms is None else levels.SETTLING
 
     @property
     def settling_ms(self) -> int:

@@ -83,7 +83,7 @@ class Line(msgspec.Struct):
     """The permissions in SESSION_PERMISSIONS that the line removes."""
     seen: set[str] = msgspec.field(default_factory=set)
     """The names of the options parsed so far."""
-    newer: list[str] = msgspec.field(default_factory=list)
+    ineffective: list[str] = msgspec.field(default_factory=list)
     """Parts of the line that have no effect, and that `parse_grant` refuses."""
     raw: str = ""
     """The whole line, with its options."""
@@ -134,7 +134,7 @@ def _parse_line(number: int, line: str) -> Line:
         _apply_option(parsed, name, value)
     if parsed.principals is not None and not parsed.authority:
         # The option has no effect, as in sshd.
-        parsed.newer.append("principals without cert-authority")
+        parsed.ineffective.append("principals without cert-authority")
     if parsed.verify_required and not parsed.authority and not key.hardware:
         raise InvalidLine("verify-required needs a security key (sk-…)")
     return parsed
@@ -225,7 +225,7 @@ def _apply_option(line: Line, name: str, value: str | None) -> None:
     _check_option(name, value)
     option = name.lower()
     if option in line.seen or option in _SESSION_ONLY_OPTIONS:
-        line.newer.append(name)
+        line.ineffective.append(name)
     line.seen.add(option)
     match option:
         case "cert-authority":
@@ -251,7 +251,7 @@ def _set_role(line: Line, value: str) -> None:
             f"environment={value[:40]!r} has no effect here; only {ROLE_VARIABLE}=ROLE is known"
         )
     if name != ROLE_VARIABLE:
-        line.newer.append(f"environment variable {name[:40]}")
+        line.ineffective.append(f"environment variable {name[:40]}")
         return
     if role.lower() not in ROLES:
         raise InvalidLine(f"role {role[:40]!r} is unknown; use one of {', '.join(ROLES)}")
@@ -270,7 +270,7 @@ def _set_sources(line: Line, value: str) -> None:
         raise InvalidLine("from= appears twice")
     line.sources = parse_sources(value)
     if len(line.sources) < len(value.split(",")):
-        line.newer.append("host names in from=")
+        line.ineffective.append("host names in from=")
 
 
 def _ignore(line: Line, value: str) -> None:
