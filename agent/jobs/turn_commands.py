@@ -82,7 +82,7 @@ class TurnCommands:
     async def _start(self, job: Job, argv: Sequence[str], folder: Path) -> RemoteCommand:
         variables = node_variables(self._context)
         record = CommandRecord(self._state.job, job.by, "", "", wall_ms())
-        timeout_s = None
+        timeout_s: float | None = None
         if self._state.stage == "begin":
             timeout_s = DOWNLOAD_S
         elif job.args.timeout_ms is not None:

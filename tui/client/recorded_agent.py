@@ -99,7 +99,7 @@ class RecordedLink:
                 return MeshesResponse(meshes=incident.frame.get("meshes") or [])
             case AUDIT.name:
                 offset = AUDIT.decode_request(params).get("offset", 0)
-                return AuditResponse(rows=incident.commands[offset:], next=None)
+                return AuditResponse(rows=incident.commands[offset:], next=None, notes=[])
             case OTHERS_EVENTS.name:
                 return OthersEventsResponse(events=[], next=0, answered_by=self._name)
             case HISTORY.name:
@@ -120,7 +120,10 @@ class RecordedLink:
                     yield frame
             case NODES.name:
                 yield NodesResponse(
-                    rows=[node.data for node in self._incident.nodes], meshes=[], answered_by=self._name
+                    rows=[node.data for node in self._incident.nodes],
+                    meshes=[],
+                    answered_by=self._name,
+                    away={"count": 0, "named": []},
                 )
             case EVENTS.name:
                 for chunk in chunked(self._select_events(EVENTS.decode_request(params)), ROWS_PER_CHUNK):

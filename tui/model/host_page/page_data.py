@@ -46,6 +46,9 @@ def blank_page(node: Row) -> PageData:
     return PageData(
         node=node,
         daemons=None,
+        did=None,
+        code=None,
+        self_test=None,
         replicas=None,
         peers=None,
         avoid_list=None,
