@@ -24,7 +24,7 @@ def begin(host, job, **params):
     try:
         with host.as_current():
             host.mesh.complete(
-                host.mesh.call_method(host.member, raw("job_begin"), {"job": job, **params}, 1)
+                host.mesh.call_method(host.member, raw("job_begin"), {"job": job, "attempt": 0, **params}, 1)
             )
     except Refused as error:
         return error.code
