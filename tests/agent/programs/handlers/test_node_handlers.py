@@ -78,7 +78,7 @@ class Bench:
         self.handlers = (
             own.handlers() | ServiceHandlers(none, none, none).handlers() | JobHandlers(none, none).handlers()
         )
-        self.handlers |= SecretHandlers(none, none, none, none, none).handlers()
+        self.handlers |= SecretHandlers(none, none, none, none).handlers()
         self.acts = OpHandlers(self.life, cast(Any, engine), self.handlers)
 
 
