@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import subprocess
 import sys
 from pathlib import Path
 
@@ -177,6 +178,14 @@ def test_lock_out_beside_0_7_0_expels_the_thief_and_replaces_the_key_after_the_u
     assert report["hosts"] == [] and mesh_keys(current) == mesh_keys(previous) == keys
     wait_for_members(*remaining)
     assert [accepted_logins(stolen, host) for host in remaining] == [set(), set()]
+
+    words = ("forget", "web-3", "--stolen", "--yes", "--via", address(current.own))
+    env = environment(previous_code, site.desk.home)
+    by_previous_qd = subprocess.run(
+        argv("tui.cli", *words), env=env, capture_output=True, text=True, timeout=180
+    )
+    assert by_previous_qd.returncode != 0 and "web-2 runs another version" in by_previous_qd.stderr
+    assert mesh_keys(current) == mesh_keys(previous) == keys
 
     upgrade(previous)
     wait_for_members(*remaining)

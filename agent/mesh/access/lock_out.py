@@ -121,9 +121,10 @@ class LockOutGuard:
         """Waits until all hosts that stay in the mesh have locked out the stolen machines.
 
         Only then is it safe to distribute the new mesh key. `op_id` identifies the lock-out, and `generation` is the
-        new key's version number. Raises Refused `no_answer` on a timeout, or `superseded` if another lock-out or key
-        change has happened meanwhile.
+        new key's version number. Raises Refused `no_answer` on a timeout, `superseded` if another lock-out or key
+        change has happened meanwhile, or `old_build` if a host may not get the key.
         """
+        self._keys.require_all_may_get_keys()
         deadline = time.monotonic() + CONFIRM_TIMEOUT_S
         while unconfirmed := await self._unconfirmed_hosts(op_id, generation):
             if time.monotonic() >= deadline:

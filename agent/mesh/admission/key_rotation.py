@@ -210,6 +210,12 @@ class KeyRotation:
         """Returns the names of the running hosts that may not get a new key or secret until they are upgraded."""
         return [member.record.name for member in self._present_members() if not self._may_get_keys(member)]
 
+    def require_all_may_get_keys(self) -> None:
+        """Raises Refused `old_build` if a running host may not get a new key."""
+        excluded = self.hosts_without_new_keys()
+        if excluded:
+            raise Refused("old_build", versions.secrets_withheld(*excluded))
+
     def _may_get_keys(self, member: Member) -> bool:
         return versions.may_get_new_secrets(member.record, after_removal=self._has_removal)
 
@@ -244,9 +250,7 @@ class KeyRotation:
             return await self._start(ring, by, op_id)
 
     async def _start(self, ring: Ring, by: str | None, op_id: str | None) -> str:
-        excluded = self.hosts_without_new_keys()
-        if excluded:
-            raise Refused("old_build", versions.secrets_withheld(*excluded))
+        self.require_all_may_get_keys()
         await self._store_and_adopt(advance_keys(self._stored_form(), ring, wall_ms()))
         if self._ring.order != ring.order:
             raise Refused("rotating", f"the key of mesh {ring.mesh} is already being rotated")
