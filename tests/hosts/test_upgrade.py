@@ -174,14 +174,14 @@ def test_failed_upgrade_rolls_back_with_its_data(operator: Operator, tmp_path: P
 def test_host_of_either_version_that_dies_is_reported(operator: Operator, phone: Phone, name: str) -> None:
     host = operator.network[name]
     host.unplug()
-    phone.expect(name, "down")
+    phone.expect(f"host down: {name}")
 
     [alert] = [row for row in operator.ask("alerts") if row["state"] == "firing"]
     operator.output(f"qd ack {alert['id']}")
 
     host.begin()
     host.wait()
-    phone.expect(name, "back")
+    phone.expect(f"over: host down: {name}")
     wait_until_healthy(operator)
 
 
@@ -193,7 +193,7 @@ def test_failed_service_of_a_host_that_is_not_upgraded_is_reported(operator: Ope
 
     host.write("etc/systemd/system/shop.service", "[Service]\nExecStart=/bin/sleep infinity\n")
     host.output("systemctl daemon-reload; systemctl start shop")
-    phone.expect("web-3", "shop")
+    phone.expect("over: ", "web-3", "shop")
 
 
 def test_other_hosts_are_upgraded_one_at_a_time(operator: Operator) -> None:
