@@ -158,7 +158,7 @@ class Fleet:
         """Starts that many agents and waits until all see each other."""
         names = [f"n{k:02d}" for k in range(count)]
         first = self.start(names[0])
-        # After a change of the code the first agent writes the code archive. Without this wait, all agents would.
+        # After a change of the code the first agent compiles it. Without this wait, all agents would.
         self.wait(lambda: "ready" in first.firsts, f"{first.name} isn't ready", 60)
         for name in names[1:]:
             self.start(name)

@@ -40,7 +40,7 @@ def measure(hangar: Hangar) -> Iterator[Figure]:
     if os.geteuid() != 0:
         yield Figure("guests and containers", "", [], note="needs root")
         return
-    hangar.empty().boot(1)  # writes the code archive, which would enlarge a measured agent's heap
+    hangar.empty().boot(1)  # compiles changed code, which would enlarge a measured agent's heap
     hangar.clear()
     results = _run_hosts(hangar.runs(REST_S, 1), hangar.runs(WINDOW_S, 10))
     base_cpu, base_mb = results[0]

@@ -14,7 +14,7 @@ from bench.fleet import Hangar, environment
 from bench.idle import run_time_s
 
 BAR_RATIO = 1.5
-IMPORTS = "from agent.process.code_archive import open_archive; open_archive(); import agent.node.command, agent.node.node"
+IMPORTS = "import agent.node.command, agent.node.node"
 
 
 def measure(hangar: Hangar) -> Iterator[Figure]:

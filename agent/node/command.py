@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import faulthandler
 import gc
-import importlib
 import logging
 import sys
 from collections.abc import Callable, Container, Mapping
@@ -36,15 +35,6 @@ FAILED = 1
 INTERRUPTED = 130
 OPEN_FILES_LIMIT = 8192
 STDERR_FD = 2
-LATE_LIBRARIES = (
-    "zeroconf.asyncio",
-    "dbus_fast.aio",
-    "h11",
-    "http",
-    "encodings.idna",
-    "concurrent.futures.thread",
-)
-"""Libraries that most agents load after their start."""
 HELP = """Run a node of a mesh in the foreground, with its log on stderr.
 
 \b
@@ -185,7 +175,7 @@ def _raise_descriptor_limit() -> None:
 def check_self(settings: Settings, home: Home) -> int:
     """Verifies that the installed code can start with these settings, prints its build id, and returns 0.
 
-    Imports all modules, reads the mesh keys, and writes the module archive for the next start.
+    Imports the modules that a start needs, and reads the mesh keys.
     """
     from agent.mesh.admission.keyring import KeyFile
     from agent.node.node import Node
@@ -194,26 +184,8 @@ def check_self(settings: Settings, home: Home) -> int:
 
     KeyFile(home.mesh_key_file(settings.mesh), settings.mesh).read(wall_ms())
     Node(settings, home)
-    write_code_archive()
     print(build_id.fingerprint())
     return 0
-
-
-def write_code_archive() -> None:
-    """Writes the archive of compiled modules in advance.
-
-    An agent that starts without the archive has to compile it, and then uses 5 MB more memory until it exits.
-    """
-    from agent.process import build_id
-
-    build_id.running_build()
-    importlib.import_module("agent.node.node")
-    for library in LATE_LIBRARIES:  # an agent runs without them, too
-        try:
-            importlib.import_module(library)
-        except Exception:  # a damaged library can raise anything
-            logger.debug("%s can't be imported", library, exc_info=True)
-    build_id.archive_running_code()
 
 
 def main() -> None:

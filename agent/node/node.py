@@ -14,6 +14,7 @@ import os
 import sys
 import time
 from functools import partial
+from pathlib import Path
 
 from agent.core.settings.config import Settings
 from agent.mesh.federation.federation import Federation
@@ -23,14 +24,16 @@ from agent.node.components import Components, make_components
 from agent.node.launch import launch
 from agent.node.resources import StartTimes, open_resources
 from agent.node.upkeep import status_line
-from agent.process import build_id, signals
+from agent.process import signals
 from agent.process.event_log import wall_ms
 from agent.process.home import Home
+from agent.process.late_imports import protect_late_imports
 from agent.process.machine import machine
 from agent.process.sd_notify import ServiceManager
 from agent.process.shutdown import Shutdown, ShutdownRequest
 from agent.process.system.disk_threads import block_until_writes_done, run_on_disk, write_in_order
 from agent.process.tasks import report_errors
+from agent.process.version_folder import installed_python
 from agent.programs.handlers.node_handlers import UPDATE_DEADLINE_MS
 from agent.programs.loop import LoopClosed, QueueFull
 from agent.programs.reconciler.inputs import Leaving
@@ -74,8 +77,10 @@ class Node:
                 lambda number: self.shutdown.request_stop("signal", number.name)
             )
             manager.ready()
-            if not machine().is_simulated:  # all nodes of a demo would compile the same archive at once
-                resources.tasks.of("upkeep").spawn(_archive_code())
+            if not machine().is_simulated:
+                resources.tasks.of("upkeep").spawn(
+                    _protect_late_imports(resources.context.folder.path / "code")
+                )
 
             request = await self.shutdown.wait()
             if request.reason != "update":
@@ -83,12 +88,12 @@ class Node:
             await say_goodbye(components, request)
         if self.shutdown.replacing:
             signals.restore_handlers(ignored_signals)
-            os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])
+            os.execv(installed_python(), [installed_python(), *sys.orig_argv[1:]])
         return _EXIT_DEFECT if request.reason == "error" else _EXIT_OK
 
 
-async def _archive_code() -> None:
-    await run_on_disk(build_id.archive_running_code)
+async def _protect_late_imports(folder: Path) -> None:
+    await run_on_disk(protect_late_imports, folder)
 
 
 async def say_goodbye(components: Components, request: ShutdownRequest) -> None:

@@ -15,11 +15,11 @@ import os
 import re
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from agent.process import code_archive
+from agent.process.version_folder import installed_path
 
 if TYPE_CHECKING:
     from agent.process.system.inotify import FileWatcher
@@ -48,7 +48,7 @@ DEPENDENCIES = (
     "tzdata",
     "zeroconf",
 )
-"""The direct dependencies. Used only in a source checkout, which has no package metadata that lists them."""
+"""The direct dependencies, as in pyproject.toml. A source checkout has no package metadata that lists them."""
 DIGITS = 12
 CHECK_EVERY_S = 2.0
 FULL_CHECK_EVERY_S = 3600.0
@@ -58,18 +58,14 @@ SAME_TICK_NS = 20_000_000
 """Resolution of file timestamps. Two changes within this time may get the same mtime."""
 
 _DIST_INFO = re.compile(r"(.+?)-([0-9][^-]*)\.dist-info")
-_REQUIRES = re.compile(r"Requires-Dist: *([A-Za-z0-9._-]+)")
 
+FolderTimes = tuple[tuple[str, int], ...]
 Stamp = tuple[object, ...]
 """A cheap summary of file metadata, which is compared to detect changes without reading the files."""
 
 
 def running_build() -> str:
-    """Returns the fingerprint of the running code.
-
-    Call this at startup, because the first result is cached. The first call also opens the archive of precompiled
-    modules, if one exists.
-    """
+    """Returns the fingerprint of the running code. Call this at startup, because the first result is cached."""
     _stamp, build = _startup_build()
     return build
 
@@ -77,52 +73,19 @@ def running_build() -> str:
 @functools.cache
 def _startup_build() -> tuple[Stamp, str]:
     """Returns (file metadata stamp, content hash) of the installed code, as of the first call."""
-    code_archive.open_archive()
-    stamp = _SourceFiles().stamp()
-    key, build = code_archive.label() or ("", "")
-    if key != _archive_key(stamp):  # the fingerprint in the archive is missing or outdated
-        build = fingerprint()
-    return stamp, build
+    return _SourceFiles().stamp(), fingerprint()
 
 
-def archive_running_code() -> None:
-    """Writes this build's modules to the code archive, unless they are there already.
-
-    The archive keeps lazy imports working after an upgrade has replaced the files, and speeds up the next start.
-    """
-    stamp, build = _startup_build()
-    label = _archive_key(stamp), build
-
-    def is_current() -> bool:
-        return _SourceFiles().stamp()[1:] == stamp[1:]
-
-    if code_archive.label() == label or not is_current():
-        return
-    code_archive.open_archive(wanted=label)  # another agent may have written it meanwhile
-    if code_archive.label() == label:
-        return
-    modules = [
-        (name.removesuffix(".py").removesuffix("/__init__").replace("/", "."), path)
-        for name, path in _sources()
-        if not name.startswith("tui/")
-    ]
-    # If the disk is full or a source was just replaced, this process keeps importing from the source files.
-    with contextlib.suppress(OSError, SyntaxError):
-        code_archive.write_archive(label, modules, is_current)
-
-
-def _archive_key(stamp: Stamp) -> str:
-    """Returns a hash of file metadata that shows whether the archive of compiled modules is still current.
-
-    The hash changes with the Python version, the installation path, the source files and the dependencies' versions.
-    """
-    return hashlib.sha256(repr((sys.version, _folders(), stamp[1:])).encode()).hexdigest()
+def is_unchanged() -> bool:
+    """Returns True if no source file and no dependency has changed since the start."""
+    stamp, _build = _startup_build()
+    return _SourceFiles().stamp()[1:] == stamp[1:]
 
 
 def fingerprint() -> str:
     """Returns the fingerprint of the code on disk: 12 hex digits. Takes a few milliseconds; never raises."""
     digest = hashlib.sha256()
-    for name, path in _sources():
+    for name, path in sources():
         try:
             with open(path, "rb") as file:  # noqa: PTH123 - five hundred times at each start
                 content = file.read()
@@ -239,7 +202,7 @@ class CodeWatch:
 
 @functools.cache
 def _folders() -> tuple[tuple[str, str], ...]:
-    """Returns (package, folder) for each of PACKAGES, as located by the import system."""
+    """Returns (package, folder) for each of PACKAGES, in the installed version."""
     folders = []
     for package in PACKAGES:
         try:
@@ -247,7 +210,7 @@ def _folders() -> tuple[tuple[str, str], ...]:
         except (ImportError, ValueError):
             continue
         if spec is not None:
-            folders += [(package, folder) for folder in spec.submodule_search_locations or ()]
+            folders += [(package, installed_path(folder)) for folder in spec.submodule_search_locations or ()]
     return tuple(folders)
 
 
@@ -267,7 +230,7 @@ def _find_sources(name: str, folder: str, folder_mtimes: dict[str, int]) -> list
     return sources
 
 
-def _sources(folder_mtimes: dict[str, int] | None = None) -> list[tuple[str, str]]:
+def sources(folder_mtimes: dict[str, int] | None = None) -> list[tuple[str, str]]:
     """Returns (relative name, path) of each of Quarterdeck's own Python files.
 
     If `folder_mtimes` is given, it is filled with the modification time of each visited folder.
@@ -282,35 +245,25 @@ def _mtime_ns(folder: str) -> int:
     return os.stat(folder).st_mtime_ns  # noqa: PTH116 - hundreds of times a minute
 
 
-def _package_folders() -> Stamp:
+def _package_folders() -> FolderTimes:
     """Returns (folder, mtime) for each folder on `sys.path`, to detect that a package was installed."""
     package_folders = []
-    for folder in sys.path:
-        if folder:
-            with contextlib.suppress(OSError):
-                package_folders.append((folder, _mtime_ns(folder)))
+    for folder in map(installed_path, filter(None, sys.path)):
+        with contextlib.suppress(OSError):
+            package_folders.append((folder, _mtime_ns(folder)))
     return tuple(package_folders)
 
 
 @functools.lru_cache(maxsize=4)
-def _versions(package_folders: Stamp) -> tuple[tuple[str, str], ...]:
-    """Returns (name, version) of each direct dependency, with the version `-` if it isn't installed.
-
-    `package_folders` is only the cache key. Versions are parsed from the names of the .dist-info folders.
-    importlib.metadata is the fallback, because it costs 10 ms and loads several modules.
-    """
-    installed = _installed_distributions()
-    required = _read_dependencies(installed[DISTRIBUTION][1]) if DISTRIBUTION in installed else []
-    return tuple(
-        (name, installed[name][0] if name in installed else _metadata_version(name))
-        for name in sorted(required or DEPENDENCIES)
-    )
+def _versions(package_folders: FolderTimes) -> tuple[tuple[str, str], ...]:
+    """Returns (name, version) of each direct dependency, with the version `-` if it isn't installed."""
+    installed = _installed_versions(folder for folder, _mtime in package_folders)
+    return tuple((name, installed.get(name) or _metadata_version(name)) for name in DEPENDENCIES)
 
 
 def own_version() -> str | None:
-    """Returns the installed version of Quarterdeck, or None in a source checkout that isn't installed."""
-    distribution = _installed_distributions().get(DISTRIBUTION)
-    version = distribution[0] if distribution else _metadata_version(DISTRIBUTION)
+    """Returns the version of Quarterdeck, or None in a source checkout that isn't installed."""
+    version = _installed_versions(sys.path).get(DISTRIBUTION) or _metadata_version(DISTRIBUTION)
     return None if version == "-" else version
 
 
@@ -319,16 +272,18 @@ def version_line() -> str:
     return f"quarterdeck {own_version() or '0+unpackaged'} (build {fingerprint()})"
 
 
-def _installed_distributions() -> dict[str, tuple[str, str]]:
-    """Returns the version and the METADATA file of each installed distribution."""
-    installed: dict[str, tuple[str, str]] = {}
-    for folder in sys.path:
+def _installed_versions(folders: Iterable[str]) -> dict[str, str]:
+    """Returns the version of each distribution, from the name of its .dist-info folder.
+
+    importlib.metadata is only the fallback, because it would double the time of `qd --version`.
+    """
+    versions: dict[str, str] = {}
+    for folder in folders:
         for name in _list_folder(folder):
             match = _DIST_INFO.fullmatch(name)
             if match:
-                distribution, version = match.groups()
-                installed.setdefault(_normalize_name(distribution), (version, f"{folder}/{name}/METADATA"))
-    return installed
+                versions.setdefault(_normalize_name(match[1]), match[2])
+    return versions
 
 
 def _list_folder(folder: str) -> list[str]:
@@ -340,18 +295,6 @@ def _list_folder(folder: str) -> list[str]:
 
 def _normalize_name(name: str) -> str:
     return re.sub(r"[-_.]+", "-", name).lower()
-
-
-def _read_dependencies(metadata: str) -> list[str]:
-    """Returns the direct dependencies in a distribution's METADATA, without those of its extras."""
-    try:
-        lines = Path(metadata).read_text(encoding="utf-8", errors="replace").splitlines()
-    except OSError:
-        return []
-    if "" in lines:  # a blank line ends the headers
-        lines = lines[: lines.index("")]
-    matches = [_REQUIRES.match(line) for line in lines if "extra ==" not in line]
-    return [_normalize_name(match[1]) for match in matches if match]
 
 
 def _metadata_version(name: str) -> str:
@@ -386,8 +329,7 @@ class _SourceFiles:
         if not self._folders or any(self._has_folder_changed(*folder) for folder in self._folders.items()):
             self._folders = {}
             self._listed_ns = time.time_ns()
-            # Interning shares each path with the code archive and the loaded module.
-            self._paths = [sys.intern(path) for _, path in _sources(self._folders)]
+            self._paths = [path for _, path in sources(self._folders)]
         package_folders = _package_folders()
         digest = hashlib.sha256(repr(_versions(package_folders)).encode())
         for path in self._paths:

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import msgspec
 
+import agent
 from agent.process.build_id import own_version
 from agent.process.system.os_info import user_home
 from agent.process.system.path_calls import PATH_TIMEOUT_S, announce_path, call_on_path, which
@@ -35,7 +36,7 @@ async def running_code(timeout_s: float = PATH_TIMEOUT_S) -> RunningCode:
 
     The other installations are omitted if the search takes longer than `timeout_s`.
     """
-    own_folder = Path(__file__).resolve().parents[2]
+    own_folder = Path(agent.__file__).resolve().parents[1]
     try:
         installations = await call_on_path(CODE, _find_installations, timeout_s=timeout_s)
     except OSError as error:

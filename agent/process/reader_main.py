@@ -6,11 +6,6 @@ byte is written to the descriptor FD to confirm the start.
 
 from __future__ import annotations
 
-from agent.process.code_archive import open_archive
-
-if __name__ == "__main__":
-    open_archive()
-
 import contextlib
 import importlib
 import os

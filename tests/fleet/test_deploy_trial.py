@@ -15,9 +15,10 @@ import pytest
 from agent.mesh.admission.bootstrap import create_mesh
 from agent.process.home import Home
 from agent.process.systemd_unit import UnitPaths, unit_text
-from tests.fleet.harness import copy_code
+from tests.fleet.harness import BIN, copy_code
 from tests.hosts.local_host import LocalHost
 from tests.waiting import wait_until
+from tui.deploy.version_files import write_program
 from tui.deploy.version_trial import write_json
 
 pytestmark = pytest.mark.fleet
@@ -34,9 +35,7 @@ def install_version(here: LocalHost, name: str, change: str) -> str:
     (folder / "bin").mkdir()
     (folder / "bin" / "python3").symlink_to(Path(sys.executable).resolve())
     (folder / "pyvenv.cfg").write_text(f"home = {Path(sys.executable).resolve().parent}\n")
-    program = folder / "bin" / "qd-agent"
-    program.write_text(f"#!{here.code}/current/bin/python3\nfrom agent.cli import main\nmain()\n")
-    program.chmod(0o755)
+    write_program(folder / "bin" / "qd-agent", "agent.cli", here.code, name)
     return name
 
 
@@ -46,6 +45,30 @@ def last_self_test(here: LocalHost) -> Any:
     done = subprocess.run([*words, "--home", here.code / "home"], capture_output=True, timeout=60)
     (check,) = [check for check in json.loads(done.stdout)["checks"] if check["what"] == "self-test"]
     return check
+
+
+def check_agent_ignores_another_version(here: LocalHost, pid: int) -> None:
+    """Points `current` to a version whose agent package is unusable. The running agent still loads the modules of
+    `qd run`, starts its helper process, and reports that other code is installed."""
+
+    def qd(*words: str) -> str:
+        return subprocess.check_output(
+            [BIN / "qd", "--home", here.code / "home", *words], text=True, timeout=60
+        )
+
+    current = here.code / "current"
+    running = current.readlink()
+    assert Path(f"/proc/{pid}/cmdline").read_text().startswith(f"{here.code / running}/bin/python3\0")
+    broken = here.code / "versions" / install_version(here, "0-broken", "")
+    for source in broken.glob("lib/*/site-packages/agent/**/*.py"):
+        source.write_text("raise RuntimeError('another build')")
+    current.unlink()
+    current.symlink_to(broken)
+    assert "hello" in qd("run", "one", "--", "echo", "hello")
+    assert "authorized_operators" in qd("disks", "one", str(here.code / "home/config"))
+    wait_until(lambda: json.loads(qd("nodes", "--json"))[0]["fresh"] is False, "the agent is outdated")
+    current.unlink()
+    current.symlink_to(running)
 
 
 def test_failing_version_is_rolled_back_and_a_working_one_stays(
@@ -87,6 +110,7 @@ def test_failing_version_is_rolled_back_and_a_working_one_stays(
         second = here.order("run", version=install_version(here, "3-c", "LATER = True"), **reported)
         assert second["done"]["build"] != first["done"]["build"] and pid() == began
         assert sorted(path.name for path in (here.code / "versions").iterdir()) == ["1-a", "3-c"]
+        check_agent_ignores_another_version(here, began)
         assert here.order("self_test") == {"done": None}
         assert last_self_test(here)["ok"] is True
 

@@ -91,10 +91,6 @@ def _run_heartbeat(qd_args: list[str], job: list[str]) -> int:
 
 def _main(argv: list[str] | None) -> int:
     with StartupInterrupt():
-        if argv is None:
-            from agent.process.code_archive import open_archive
-
-            open_archive()
         from tui.cli import program
         from tui.cli.unprintable import replace_unprintable
 

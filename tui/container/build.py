@@ -136,16 +136,15 @@ def _write_script(path: Path, text: str) -> None:
 
 
 def _compile(prefix: Path) -> None:
-    """Writes the bytecode and the code archive, because the agent can't write to its code."""
-    # The archive is valid only for the same paths and exact file times, and image layers store whole seconds.
+    """Writes the bytecode, because the agent can't write to its code."""
+    # Bytecode is valid only for the same file times, so they must survive in an image layer.
     now_s = int(time.time())
     for source in prefix.rglob("*.py"):
         os.utime(source, (now_s, now_s))
     CODE.parent.mkdir(parents=True)
     CODE.symlink_to(prefix)
+    subprocess.run([PYTHON, "-I", "-Xno_debug_ranges", "-m", "tui.deploy.compile_code"], check=True)
     subprocess.run([PYTHON, "-I", "-m", "compileall", "-q", prefix], check=True)
-    write_archive = "from agent.node.command import write_code_archive; write_code_archive()"
-    subprocess.run([PYTHON, "-I", "-B", "-OO", "-Xno_debug_ranges", "-c", write_archive], check=True)
 
 
 def build(root: Path) -> None:

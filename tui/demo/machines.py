@@ -34,6 +34,7 @@ from agent.process.event_log import wall_ms
 from agent.process.home import Home
 from agent.process.machine import Machine, install_machine
 from agent.process.program import Program
+from agent.process.version_folder import installed_python
 from discovery.host_facts import HostFacts
 from discovery.member import Vitals
 from tui.demo import sample_service
@@ -121,7 +122,7 @@ class SimulatedMachine(IsolatedMachine):
         """
         argv = list(requested.argv)
         is_own_helper = requested == Program(requested.argv)  # daemons and commands have an environment
-        self_check = [sys.executable, *sys.orig_argv[1:], "--self-check"]
+        self_check = [installed_python(), *sys.orig_argv[1:], "--self-check"]
         if is_own_helper and argv in (NOTIFIER, self_check):
             return requested
         if is_own_helper and argv == REBOOT:

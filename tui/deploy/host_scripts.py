@@ -49,8 +49,8 @@ intact() {{
   else [ "$("$1/bin/python3" -I -c 'import ctypes, sqlite3, ssl; print(1)')" = 1 ]; fi
 }} 2>/dev/null
 """
-"""Shell function `intact FOLDER`, which verifies an uploaded Python's checksum. A Python uploaded by 0.3.0 has no
-checksum, and is test-run instead."""
+"""Shell function `intact FOLDER`, which verifies an uploaded Python's checksum. A Python without a stored
+checksum is test-run instead."""
 _PLATFORM = r"""
 word_size() {
   getconf LONG_BIT && return

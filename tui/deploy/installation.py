@@ -277,7 +277,7 @@ class Installation:
         other_host = other_owner(owner, {**host, "machine_id": ""})
         if other_host:
             raise InstallError(shared_home_error(other_host, self.code))
-        # The owner file has this host's name, or an older version wrote no such file. The agent then
+        # The owner file has this host's name, or is missing. The agent then
         # belongs to another host if its lock is held, but by no local process.
         for lock in self.home.glob("state/*/*/lock"):
             # Checked before and after, because a local agent may stop or start in between.
@@ -356,7 +356,7 @@ class Installation:
         """
         for candidate in (version, self.order.get("version", version)):
             if candidate in (None, self.version()):
-                folder = self.current  # The precompiled module archive is valid only under this path.
+                folder = self.current  # The previous release finds its bytecode only under this path.
             else:
                 folder = self.code / "versions" / str(candidate)
             interpreter = folder / "bin" / "python3"

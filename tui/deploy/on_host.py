@@ -152,7 +152,7 @@ class Orders:
         versions.mkdir(parents=True, exist_ok=True)
         if os.getuid() == 0:
             for folder in (install.code, versions):
-                folder.chmod(0o755)  # an earlier version left them as root's umask made them
+                folder.chmod(0o755)  # they may exist already, with the mode that root's umask gave them
         if os.statvfs(versions).f_flag & os.ST_NOEXEC:
             raise InstallError(f"{install.code}: {NOEXEC}")
         with DeployLock(install, recover=True):

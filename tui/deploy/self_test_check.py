@@ -6,12 +6,10 @@ import msgspec
 
 from agent.core.formatting import date
 from agent.core.self_test_result import SelfTestResult
-from discovery.levels import too_old
 
 Verdict = tuple[bool | None, str]
 """The result of a `qd doctor` check: passed, failed or unknown (None), and the message."""
 
-OLDER: Verdict = None, too_old(to="test itself")
 NOT_RUN: Verdict = None, "not run yet; run `qd deploy` for its host, or `qd doctor --self-test` there"
 
 

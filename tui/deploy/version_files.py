@@ -19,6 +19,14 @@ from tui.deploy.installation import Installation
 
 SHEBANG_MAX = 120
 """Longest interpreter path that every kernel accepts in a `#!` line."""
+OWN_PYTHON = """
+import os
+import sys
+
+PYTHON = {python!a}
+if sys.executable != PYTHON:
+    os.execv(PYTHON, [PYTHON, *sys.argv])
+"""
 FULL_BYTES = 2**20
 """A disk counts as full if fewer than this many bytes are free."""
 
@@ -65,15 +73,26 @@ def unpack(install: Installation, payload: IO[bytes], new: Path) -> None:
     for name in ("python3", "python"):
         (new / "bin" / name).symlink_to(interpreter)
     for name, module in install.order["programs"].items():
-        header = shebang(install.current / "bin" / "python3")
-        program = new / "bin" / name
-        text = f"{header}\nimport sys\n\nfrom {module} import main\n\nsys.exit(main())\n"
-        program.write_text(text, encoding="utf-8")
-        program.chmod(0o755)
+        write_program(new / "bin" / name, module, install.code, install.order["version"])
     if file := fallback_ca_file(new / "bin" / "python3"):
         text = f'import os\n\nos.environ.setdefault("SSL_CERT_FILE", "{file}")\n'
         (site / "sitecustomize.py").write_text(text, encoding="utf-8")
     write_checksums(new)
+
+
+def write_program(file: Path, module: str, code: Path, version: str) -> None:
+    """Writes the script that runs the function `main` of a module.
+
+    The agent runs from its version's own folder, so that an upgrade doesn't change the files that it imports later.
+    `qd update` passes the agent's script to another Python, which then replaces itself.
+    """
+    if file.name == "qd-agent":
+        python = os.path.normpath(code / "versions" / version / "bin" / "python3")
+        header = shebang(Path(python)) + OWN_PYTHON.format(python=python)
+    else:
+        header = shebang(code / "current" / "bin" / "python3") + "\nimport sys\n"
+    file.write_text(f"{header}\nfrom {module} import main\n\nsys.exit(main())\n", encoding="utf-8")
+    file.chmod(0o755)
 
 
 def share_libraries(install: Installation, site: Path) -> None:

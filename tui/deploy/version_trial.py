@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import NotRequired, TypedDict, cast
 
 from tui.deploy.agent_service import read_json, write_atomically
-from tui.deploy.host_facts import NodeRow, Record, release_of, version_number
+from tui.deploy.host_facts import NodeRow, Record, version_number
 from tui.deploy.host_order import InstallError, last_message, respond
 from tui.deploy.installation import UP, Installation
 from tui.deploy.version_files import remove_unused_pythons
@@ -29,8 +29,6 @@ FIRST_START_TIMEOUT_S = 60.0
 UPDATE_COMMAND_TIMEOUT_S = 90.0
 """Maximum run time of `qd update`. The command's own timeout excludes loading its code, which is slow on a busy host."""
 COMPILE_TIMEOUT_S = 120.0
-SMALL_CODE = ("-OO", "-Xno_debug_ranges")
-"""Python's flags for code without docstrings, `assert` and the columns of tracebacks."""
 SELF_TEST_TRIES = 3
 """Number of attempts at the self-test, since an agent that has just started may be too busy to respond."""
 KEY_ERRORS = (2, 4)
@@ -66,6 +64,7 @@ class VersionTrial:
         write_json(install.record_file, {**record, "row": None})
         install.switch_to(record["version"])
         respond(step="starting the agent")
+        self.compile(record)
         self.start(record)
         row = self.wait_until_up(FIRST_START_TIMEOUT_S, record)
         if row is None:
@@ -112,21 +111,20 @@ class VersionTrial:
         write_json(install.trial_file, previous)
         install.service.set_boot_rollback(previous["version"], install.current)
         respond(step="starting the new version")
-        install.switch_to(record["version"])
-
         if old_row is None:
             # The agent may be down because of corrupt bytecode, which no checksum covers.
-            for folder in [*install.current.rglob("__pycache__")]:
+            for folder in [*(install.code / "versions" / record["version"]).rglob("__pycache__")]:
                 shutil.rmtree(folder, ignore_errors=True)
+        self.compile(record)
+        install.switch_to(record["version"])
+
         reason = ""
         if not old_pid or not self._can_update_in_place(previous, old_row):
             self.start(record)
         elif not (install.code / "versions" / previous["version"] / "bin/python3").exists():
             # An agent whose Python is gone may lack a module that its update needs.
-            self.compile(record)
             self.kill_and_restart()
         else:
-            self.compile(record)
             try:
                 reason = self._update_in_place(previous)
                 old_pid = 0  # the new version keeps the process
@@ -232,35 +230,13 @@ class VersionTrial:
         )
 
     def compile(self, record: Record) -> None:
-        """Precompiles a new version's modules in a separate process.
-
-        If the agent compiled them itself, it would use 5 MB more memory until it exits, and its update would time out
-        on a slow host. The bytecode is stored in an archive that is valid only for the path it was compiled under.
-        Compilation therefore uses the symlink `current`, as the agent does. Since 0.5.0 only that archive is kept,
-        without .pyc files.
-        """
-        compiled = self.install.code / "versions" / ".compiled"
-        flags = []
-        if release_of(record["version"]) >= (0, 5):
-            flags = [*SMALL_CODE, f"-Xpycache_prefix={compiled}"]
-        if self.install.owner() is not None:
-            module = "tui.deploy.compile_code"
-            self.install.python(None, module, flags=flags, as_root=True, timeout=COMPILE_TIMEOUT_S)
-        else:
-            self.install.qd(
-                None,
-                "agent",
-                "--mesh",
-                record["mesh"],
-                "--self-check",
-                flags=flags,
-                timeout=COMPILE_TIMEOUT_S,
-            )
-        shutil.rmtree(compiled, ignore_errors=True)
+        """Writes a version's bytecode. Otherwise its update would time out on a slow host."""
+        flags = ["-Xno_debug_ranges"]  # the columns of tracebacks take memory
+        module = "tui.deploy.compile_code"
+        self.install.python(record["version"], module, flags=flags, as_root=True, timeout=COMPILE_TIMEOUT_S)
 
     def start(self, record: Record) -> None:
-        """Precompiles a new version, installs its unit, and restarts the service."""
-        self.compile(record)
+        """Installs a version's unit, and restarts the service."""
         self.install.install_unit(record["unit"], self.install.wanted_drop_in())
         self.restart()
 
@@ -293,17 +269,13 @@ class VersionTrial:
         return None
 
     def self_test_failure(self, record: Record) -> str:
-        """Runs the agent's self-test and returns the error; an empty string on success or if the version has no
-        self-test."""
+        """Runs the agent's self-test and returns the error; an empty string on success."""
         row = self.install.row(record) if self.install.is_read_only() else None
         if row is not None and not row["read_only"]:
             return "the agent runs without --read-only; add that flag to `ExecStart` in your own drop-in"
         argv = ("doctor", "--self-test", "--json", "--mesh", record["mesh"], "--via", record["name"])
         for _ in range(SELF_TEST_TRIES):
             result = self.install.qd(str(self.install.version()), *argv)
-            if "No such option" in result.stderr:
-                respond(step="this version has no self-test")
-                return ""
             try:
                 (check,) = json.loads(result.stdout)["checks"]
             except (ValueError, KeyError, TypeError):

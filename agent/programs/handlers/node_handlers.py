@@ -25,6 +25,7 @@ from agent.process.event_log import wall_ms
 from agent.process.masking import Source, mask_last_line
 from agent.process.run_program import run_program
 from agent.process.shutdown import Shutdown
+from agent.process.version_folder import installed_python
 from agent.programs.engine import Engine
 from agent.programs.handlers.op_handlers import Handler
 from agent.programs.node_tags import NodeTags
@@ -286,7 +287,7 @@ class NodeHandlers:
             command = context.settings.update_command
             if command:
                 await _run_update_step(command, UPDATE_COMMAND_TIMEOUT_S, "update command")
-            self_check_argv = [sys.executable, *sys.orig_argv[1:], "--self-check"]
+            self_check_argv = [installed_python(), *sys.orig_argv[1:], "--self-check"]
             await _run_update_step(self_check_argv, SELF_CHECK_TIMEOUT_S, "self-check of the code on disk")
             if shutdown.stopping:
                 raise Refused("leaving", "the node is leaving")

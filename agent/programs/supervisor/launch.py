@@ -7,13 +7,13 @@ import os
 import pwd
 import re
 import signal
-import sys
 from collections.abc import Mapping, Sequence
 
 from agent.process.masking import Source, mask_last_line
 from agent.process.process_id import ProcessEnd
 from agent.process.program import Account, Program
 from agent.process.run_program import START_ERRORS, Child, run_to_end, start_program
+from agent.process.version_folder import installed_python
 from agent.programs.reconciler.actions import DispatchError
 from agent.programs.supervisor.exec_errors import start_error
 from agent.spec.spec_file import DaemonSpec
@@ -55,7 +55,7 @@ def command_of(spec: DaemonSpec) -> list[str]:
     """Returns the program of a daemon and its arguments. A class is run by `agent.daemons.class_main`."""
     if spec.entry_point is None:
         return spec.command
-    return [sys.executable, "-P", "-m", "agent.daemons.class_main", spec.entry_point]
+    return [installed_python(), "-P", "-m", "agent.daemons.class_main", spec.entry_point]
 
 
 def readiness_of(spec: DaemonSpec) -> str:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import sys
 from collections.abc import Awaitable, Callable, Coroutine
 from pathlib import Path
 from typing import Any
@@ -13,6 +12,7 @@ import msgspec
 
 from agent.process.process_id import RUN_MARK
 from agent.process.system.full_disk import FullDisk
+from agent.process.version_folder import installed_python
 from agent.programs.reconciler.actions import DispatchError
 from agent.programs.reconciler.inputs import DaemonLifecycle
 from agent.programs.supervisor.run_files import RunFile
@@ -60,7 +60,7 @@ class SupervisorContext(msgspec.Struct):
 
         variables = {
             RUN_MARK: run.id,
-            "QD_PYTHON": sys.executable,
+            "QD_PYTHON": installed_python(),
             "QD_DAEMON": run.daemon,
             "QD_NODE": self.node_id,
             "QD_NODE_ID": self.node_id,

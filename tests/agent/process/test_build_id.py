@@ -44,7 +44,7 @@ def test_fingerprint_is_12_hex_digits_and_stable() -> None:
 
 
 def test_fingerprint_covers_the_sources_of_this_very_checkout() -> None:
-    files = {name for name, _ in build_id._sources()}
+    files = {name for name, _ in build_id.sources()}
     assert {
         "agent/process/build_id.py",
         "discovery/identity.py",
@@ -90,46 +90,31 @@ def test_fingerprint_ignores_times_paths_and_other_files(tree: Path, tmp_path: P
 
 @pytest.fixture
 def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A folder of installed packages of our own, first on the path: quarterdeck, needing two others."""
+    """A folder of installed packages of our own, first on the path."""
     folder = tmp_path / "site"
-    install(folder, "quarterdeck", "1.0", "Requires-Dist: msgspec<1,>=0.19\nRequires-Dist: Foo_Bar>=2\n")
     install(folder, "msgspec", "0.20.0")
-    install(folder, "foo_bar", "2.1")
+    install(folder, "Foo_Bar", "2.1")
     monkeypatch.syspath_prepend(str(folder))
     return folder
 
 
-def install(folder: Path, name: str, version: str, requires: str = "") -> Path:
-    info = folder / f"{name}-{version}.dist-info"
-    info.mkdir(parents=True)
-    extra = 'Requires-Dist: pytest>=8; extra == "dev"\n'
-    (info / "METADATA").write_text(f"Name: {name}\n{requires}{extra}\nRequires-Dist: in-prose\n")
-    return info
+def install(folder: Path, name: str, version: str) -> None:
+    (folder / f"{name}-{version}.dist-info").mkdir(parents=True)
 
 
 def installed() -> dict[str, str]:
     return dict(build_id._versions(build_id._package_folders()))
 
 
-def test_versions_are_those_of_the_direct_dependencies_without_extras(site: Path) -> None:
-    assert installed() == {"msgspec": "0.20.0", "foo-bar": "2.1"}
-
-
 def test_versions_equal_those_of_importlib_metadata() -> None:
     assert installed() == {name: importlib.metadata.version(name) for name in build_id.DEPENDENCIES}
 
 
-def test_versions_mark_a_missing_dependency(site: Path) -> None:
-    shutil.rmtree(site / "foo_bar-2.1.dist-info")
-    assert installed() == {"msgspec": "0.20.0", "foo-bar": "-"}
-
-
-def test_versions_without_our_own_metadata_are_those_of_the_list(
+def test_versions_are_the_first_on_the_path_and_mark_a_missing_dependency(
     site: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(build_id, "DISTRIBUTION", "nothing-of-that-name")
-    assert set(installed()) == set(build_id.DEPENDENCIES)
-    assert installed()["msgspec"] == "0.20.0"
+    monkeypatch.setattr(build_id, "DEPENDENCIES", ("foo-bar", "missing", "msgspec"))
+    assert installed() == {"foo-bar": "2.1", "missing": "-", "msgspec": "0.20.0"}
 
 
 @pytest.mark.slow
@@ -147,7 +132,7 @@ def test_watch_sees_a_dependency_that_was_upgraded(site: Path) -> None:
 def test_fingerprint_file_that_vanishes_meanwhile_is_no_error(
     tree: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(build_id, "_sources", lambda: [("agent/gone.py", str(tree / "gone.py"))])
+    monkeypatch.setattr(build_id, "sources", lambda: [("agent/gone.py", str(tree / "gone.py"))])
     assert re.fullmatch(r"[0-9a-f]{12}", fingerprint())
 
 

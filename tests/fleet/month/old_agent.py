@@ -11,7 +11,6 @@ import sys
 from typing import Any
 
 import agent.cli
-from agent.process.code_archive import open_archive
 from agent.process.startup_interrupt import StartupInterrupt
 
 MINUTE_MS = 60_000
@@ -31,7 +30,6 @@ FILE_NAMES = 20_000
 def main() -> None:
     """Starts as `agent.cli` does. With another order of the imports an agent takes more memory."""
     with StartupInterrupt():
-        open_archive()
         from agent.node import command, node  # noqa: F401
 
         # isort: split

@@ -382,7 +382,7 @@ def test_start_clears_the_clone_mark_and_survives_an_unwritable_result(host: Fak
 
 
 def test_unexpected_error_of_a_start_is_named_and_stored(host: FakeHost) -> None:
-    host.failures["--self-check"] = KeyError("odd")
+    host.failures["compile_code"] = KeyError("odd")
     for _ in range(2):
         with pytest.raises(OrderFailed, match=r"^KeyError: 'odd'$"):
             host.run(OLD, attempt="one")

@@ -32,8 +32,8 @@ SEE_LOG = "`journalctl -u quarterdeck` there shows more"
 ROLLED_BACK = f"rolled back to version 0.7.0; {SEE_LOG}"
 
 
-def self_check(version: str) -> str:
-    return f"{version}: qd agent --mesh lab --self-check"
+def compiling(version: str) -> str:
+    return f"{version}: tui.deploy.compile_code"
 
 
 def self_test(version: str) -> str:
@@ -76,7 +76,7 @@ def assert_settled_on(host: FakeHost, version: str) -> None:
 def test_first_start_compiles_installs_enables_and_starts(joined: FakeHost) -> None:
     row = joined.run(OLD, max_role="operate", bind="wg0", metrics="9420", ssh_port=22)
 
-    assert joined.commands == ["groupadd --system quarterdeck", self_check(OLD), RELOAD, ENABLE, RESTART]
+    assert joined.commands == ["groupadd --system quarterdeck", compiling(OLD), RELOAD, ENABLE, RESTART]
     assert joined.steps == ["starting the agent"]
     assert joined.agent.config == {"max_role": "operate", "bind": "wg0", "metrics": "9420"}
     assert (row["id"], row["others"], row["local"]) == (joined.id, 1, "127.0.0.1:7420")
@@ -101,7 +101,7 @@ def test_first_start_that_crashes_is_stopped_and_can_be_repeated(joined: FakeHos
     joined.crashing.clear()
     joined.clear()
     joined.run(OLD)
-    assert joined.commands == [self_check(OLD), ENABLE, RESTART]
+    assert joined.commands == [compiling(OLD), ENABLE, RESTART]
 
 
 @pytest.mark.parametrize("command", [RELOAD, RESTART, "qd nodes"])
@@ -135,25 +135,20 @@ def test_upgrade_replaces_the_agent_in_place(host: FakeHost, state: str) -> None
 
     row = host.run(NEW, max_role="admin")
 
-    assert host.commands == [self_check(NEW), UPDATE, self_test(NEW)]
+    assert host.commands == [compiling(NEW), UPDATE, self_test(NEW)]
     assert host.agent.pid == pid
     assert row["build"] == NEW and host.record["row"] == row
     assert_settled_on(host, NEW)
 
 
-@pytest.mark.parametrize(
-    ("version", "is_optimized"), [("0.4.9-c", False), ("0.7.0-d", True), ("0.10.0-c", True)]
-)
-def test_versions_since_0_5_are_compiled_optimized(host: FakeHost, version: str, is_optimized: bool) -> None:
-    host.put(version)
-    host.run(version)
-    assert ("-OO" in host.python_flags[self_check(version)]) == is_optimized
-    assert "-P" in host.python_flags[self_test(version)]
+def test_version_is_compiled_before_it_becomes_current(host: FakeHost) -> None:
+    interrupt(host, "compile_code", NEW)
+    assert host.current == OLD
 
 
 def test_changed_unit_is_reloaded_before_the_restart(host: FakeHost) -> None:
     host.run(NEW, kind="gateway")
-    assert host.commands == [self_check(NEW), RELOAD, ENABLE, RESTART, self_test(NEW)]
+    assert host.commands == [compiling(NEW), RELOAD, ENABLE, RESTART, self_test(NEW)]
     assert host.agent.option("--kind") == "gateway"
 
 
@@ -167,13 +162,13 @@ def test_agent_that_would_refuse_the_update_is_restarted(
     host = FakeHost(tmp_path).deploy(max_role=before)
     host.put(NEW)
     assert host.run(NEW, max_role=after)["max_role"] == (after or before)
-    assert host.commands == [self_check(NEW), *commands, self_test(NEW)]
+    assert host.commands == [compiling(NEW), *commands, self_test(NEW)]
 
 
 def test_agent_without_its_python_is_killed_so_that_its_daemons_stay(host: FakeHost) -> None:
     (host.code / "current/bin/python3").unlink()
     host.run(NEW)
-    assert host.commands == [self_check(NEW), KILL, ENABLE, RESTART, self_test(NEW)]
+    assert host.commands == [compiling(NEW), KILL, ENABLE, RESTART, self_test(NEW)]
 
 
 @pytest.mark.parametrize("status", [USAGE, NOT_AUTHORISED])
@@ -187,7 +182,7 @@ def test_host_without_a_usable_own_key_is_upgraded_and_rolled_back(host: FakeHos
     host.failing_self_test.clear()
     host.clear()
     host.run(NEW)
-    assert host.commands == [self_check(NEW), UPDATE, KILL, ENABLE, RESTART, self_test(NEW)]
+    assert host.commands == [compiling(NEW), UPDATE, KILL, ENABLE, RESTART, self_test(NEW)]
 
 
 def test_only_a_stopped_agent_loses_its_compiled_files(host: FakeHost) -> None:
@@ -198,7 +193,7 @@ def test_only_a_stopped_agent_loses_its_compiled_files(host: FakeHost) -> None:
     host.stop_agent()
     host.clear()
     host.run(OLD)
-    assert host.commands == [self_check(OLD), ENABLE, RESTART, self_test(OLD)]
+    assert host.commands == [compiling(OLD), ENABLE, RESTART, self_test(OLD)]
     assert not compiled.exists()
 
 
@@ -214,12 +209,6 @@ def test_upgrade_keeps_two_versions_and_their_pythons(tmp_path: Path) -> None:
         host.run(version)
     assert host.versions == [NEW, "0.9.0-c"]
     assert sorted(path.name for path in (host.code / "python").iterdir()) == [".uploading", *host.versions]
-
-
-def test_version_without_a_self_test_is_accepted(host: FakeHost) -> None:
-    host.failures["--self-test"] = "Error: No such option: --self-test"
-    host.run(NEW)
-    assert host.steps == ["starting the new version", "this version has no self-test"]
 
 
 def test_self_test_of_a_busy_agent_is_retried(host: FakeHost) -> None:
@@ -249,7 +238,7 @@ def test_repeated_attempt_returns_its_result_without_running_again(host: FakeHos
 def test_refused_update_rolls_back_without_a_restart(host: FakeHost, failure: str, reason: str) -> None:
     host.failures[UPDATE] = failure
     assert failure_of(host, NEW, bind="wg0") == f"{reason}; {ROLLED_BACK}"
-    assert host.commands == [self_check(NEW), UPDATE]
+    assert host.commands == [compiling(NEW), UPDATE]
     assert host.now_s == 0
     assert_settled_on(host, OLD)
 
@@ -280,7 +269,7 @@ def test_crash_restores_version_unit_and_config(host: FakeHost) -> None:
     reason = failure_of(host, NEW, kind="gateway", bind="wg0")
 
     assert reason == f"the agent was not alive within 30 s: bad start; {ROLLED_BACK}"
-    assert host.commands == [self_check(NEW), RELOAD, ENABLE, RESTART, JOURNAL, RELOAD, *ROLLBACK]
+    assert host.commands == [compiling(NEW), RELOAD, ENABLE, RESTART, JOURNAL, RELOAD, *ROLLBACK]
     assert 30 <= host.now_s < 35
     assert host.agent.option("--kind") == "compute" and host.agent.config == {"port": 1}
     assert host.config.stat().st_mode & 0o777 == 0o600
@@ -292,7 +281,7 @@ def test_crash_restores_version_unit_and_config(host: FakeHost) -> None:
 def test_unhealthy_version_rolls_back(host: FakeHost, row: dict[str, Any]) -> None:
     host.row_changes[NEW] = row
     assert failure_of(host, NEW) == f"the agent was not alive within 30 s; {ROLLED_BACK}"
-    assert host.commands == [self_check(NEW), UPDATE, JOURNAL, *ROLLBACK]
+    assert host.commands == [compiling(NEW), UPDATE, JOURNAL, *ROLLBACK]
     assert_settled_on(host, OLD)
 
 
@@ -327,7 +316,7 @@ def test_failed_self_test_rolls_back(host: FakeHost, build: str, retest: list[st
     assert (
         failure_of(host, NEW) == f"the self-test failed: the agent can't run commands: no pty; {ROLLED_BACK}"
     )
-    assert host.commands == [self_check(NEW), UPDATE, self_test(NEW), *ROLLBACK, *retest]
+    assert host.commands == [compiling(NEW), UPDATE, self_test(NEW), *ROLLBACK, *retest]
     assert_settled_on(host, OLD)
 
 
@@ -429,9 +418,7 @@ def test_reboot_during_an_upgrade_would_start_the_old_version(
     )
 
 
-@pytest.mark.parametrize(
-    ("command", "commands"), [("--self-check", []), (UPDATE, []), ("--self-test", ROLLBACK)]
-)
+@pytest.mark.parametrize(("command", "commands"), [(UPDATE, []), ("--self-test", ROLLBACK)])
 def test_next_deploy_rolls_an_interrupted_upgrade_back(
     host: FakeHost, command: str, commands: list[str]
 ) -> None:
@@ -494,21 +481,14 @@ def test_loop_is_killed_before_its_agent_in_a_restart_and_a_rollback(tmp_path: P
 def test_agent_without_a_run_file_is_restarted(host: FakeHost) -> None:
     (host.home / "run/agent.json").unlink()
     host.run(NEW)
-    assert host.commands == [self_check(NEW), ENABLE, RESTART, self_test(NEW)]
-
-
-def test_bytecode_of_the_first_start_is_temporary(joined: FakeHost) -> None:
-    cache = write(joined.code / "versions/.compiled/own.pyc").parent
-    joined.run(OLD)
-    assert {f"-Xpycache_prefix={cache}", "-Xno_debug_ranges"} <= set(joined.python_flags[self_check(OLD)])
-    assert not cache.exists()
+    assert host.commands == [compiling(NEW), ENABLE, RESTART, self_test(NEW)]
 
 
 def test_refused_update_does_not_restart_a_host_that_never_had_peers(host: FakeHost) -> None:
     host.has_peers = lambda agent: False
     host.failures[UPDATE] = "refused"
     failure_of(host, NEW)
-    assert host.commands == [self_check(NEW), UPDATE]
+    assert host.commands == [compiling(NEW), UPDATE]
 
 
 @pytest.mark.parametrize("was_running", [True, False])
