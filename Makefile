@@ -38,7 +38,6 @@ else
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-deps --no-build-isolation -e .
 endif
 	@$(BIN)/python -m compileall -qq -j 0 $(VENV)/lib discovery agent tui demo_fleet.py || true
-	@$(BIN)/python -c 'from agent.node.command import write_code_archive; write_code_archive()' || true
 	@touch $@
 
 lock: setup

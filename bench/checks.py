@@ -16,10 +16,11 @@ from agent.checks import day_archive
 from agent.checks.check_files import ARCHIVE, WHOLE, CheckFiles
 from agent.checks.check_node import Stored
 from agent.checks.history import History
-from agent.core.lists.checks import DAY_MS, RETENTION_DAYS
+from agent.core.lists.checks import RETENTION_DAYS
 from bench.figures import Figure
 from bench.fleet import BIN, Fleet, Hangar, environment
 from bench.idle import memory_mb
+from discovery.time_units import DAY_MS, HOUR_MS, MINUTE_MS
 from tests.certificates import self_signed
 from tests.fleet.web_site import WebSite
 
@@ -48,9 +49,9 @@ def _archive_size() -> Figure:
     rng = random.Random(0)
 
     def random_day(number: int) -> day_archive.ArchivedDay:
-        down_ms = rng.randrange(3_600_000)
+        down_ms = rng.randrange(HOUR_MS)
         partial_ms = rng.randrange(120_000)
-        monitored_ms = DAY_MS - rng.randrange(60_000)
+        monitored_ms = DAY_MS - rng.randrange(MINUTE_MS)
         up_ms = monitored_ms - down_ms - partial_ms
         return day_archive.ArchivedDay(20_000 + number, HOSTS * monitored_ms, up_ms, partial_ms, down_ms)
 

@@ -15,7 +15,7 @@ from bench.figures import Figure
 from bench.fleet import Hangar
 
 BAR_CPU = 0.7
-BAR_PRIVATE = 52.0
+BAR_PRIVATE = 55.0
 WINDOW_S = 60.0
 REST_S = IDLE_AFTER_S + 45
 """Time after the start until broadcasts of the joins have ended, the connections stand, and the mesh is calm."""

@@ -22,11 +22,10 @@ from agent.rpc.service_history import read_history
 from bench.figures import Figure
 from bench.fleet import Hangar
 from discovery.identity import Identity
-from discovery.time_units import HOUR_MS
+from discovery.time_units import HOUR_MS, MINUTE_MS
 
 SIZES = (50, 500)
 HOURS = SERVICE_HISTORY_DAYS * 24
-MINUTE_MS = 60_000
 
 
 def measure(hangar: Hangar) -> Iterator[Figure]:

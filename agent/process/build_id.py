@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from agent.process.version_folder import installed_path
+from discovery.time_units import HOUR_S
 
 if TYPE_CHECKING:
     from agent.process.system.inotify import FileWatcher
@@ -51,7 +52,7 @@ DEPENDENCIES = (
 """The direct dependencies, as in pyproject.toml. A source checkout has no package metadata that lists them."""
 DIGITS = 12
 CHECK_EVERY_S = 2.0
-FULL_CHECK_EVERY_S = 3600.0
+FULL_CHECK_EVERY_S = HOUR_S
 """Interval at which all files are checked even without a notification: the kernel doesn't report changes that another
 host makes to a shared folder."""
 SAME_TICK_NS = 20_000_000

@@ -9,9 +9,11 @@ import os
 import time
 from pathlib import Path
 
+from discovery.time_units import HOUR_S
+
 GROWTH_BYTES = 1 << 20
 """Memory growth that triggers a full garbage collection, which takes tens of milliseconds."""
-COLLECT_EVERY_S = 3600.0
+COLLECT_EVERY_S = HOUR_S
 """Maximum time between full garbage collections. Even a little garbage pins many pages, as it is scattered."""
 _M_ARENA_MAX = -8
 _MADV_NOHUGEPAGE = 15

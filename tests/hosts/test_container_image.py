@@ -138,7 +138,6 @@ def test_agent_has_no_privileges_and_a_private_identity(nas: ImageHost) -> None:
     assert "Permission denied" in nas.host.ssh(f"runuser -u nobody -- ls {process}/root{DATA}/home").stderr
     owners = nas.host.output(f"cd {process}/root{DATA}; stat -c %u:%g:%a . code home")
     assert owners.split() == ["0:60742:750", "0:0:755", "65534:60742:700"]
-    assert "__pycache__/modules." in nas.host.output(f"ls -l {process}/fd"), "the code archive is valid"
 
 
 def test_agent_reports_the_host_and_not_the_image(operator: Operator, nas: ImageHost) -> None:

@@ -29,18 +29,17 @@ from pathlib import Path
 
 from packaging.requirements import Requirement
 from packaging.utils import InvalidWheelFilename, canonicalize_name, parse_wheel_filename
-from packaging.version import InvalidVersion, Version
+from packaging.version import InvalidVersion
 
 from agent.process.build_id import DISTRIBUTION, PACKAGES
 from agent.process.home import Home
 from discovery.errors import LocalError
+from discovery.versions import is_too_old_release
 from tui.deploy.host_facts import LIBRARIES, Libraries
 from tui.deploy.platform import Platform
 
 logger = logging.getLogger(__name__)
 
-MIN_VERSION = Version("0.2.0.dev0")
-"""The oldest deployable release: the first that notifies systemd when the agent is ready."""
 HOST_EXTRAS = ("nats",)
 """Optional dependency groups that agents use. `fido2` is omitted, because only operators' keys need it."""
 LEFT_OUT = re.compile(
@@ -83,7 +82,7 @@ class Bundle:
     number: str
     """Quarterdeck's version."""
     version: str
-    """Release number plus content hash, such as `0.5.0-1a2b3c4d`. Names the version's folder on the host."""
+    """Release number plus content hash, as `X.Y.Z-1a2b3c4d`. Names the version's folder on the host."""
     archive: Path
     """Archive of Quarterdeck and its third-party libraries."""
     libraries: str
@@ -107,10 +106,8 @@ def bundle_for(machine: Platform, home: Home, wheels: Path | None, python: str =
     store = home.state / STORE
     found = packages_for(machine, home, wheels)
     number = found[DISTRIBUTION].version
-    if Version(number) < MIN_VERSION:
-        raise LocalError(
-            f"quarterdeck {number}: too old to be deployed; install {MIN_VERSION.base_version} or newer"
-        )
+    if is_too_old_release(number):
+        raise LocalError(f"quarterdeck {number}: too old to be deployed; use the qd of that version")
     own = sorted(found.pop(DISTRIBUTION).contents())
     others = sorted(item for package in found.values() for item in package.contents())
     libraries: Libraries = {"digest": _digest("", others), "files": [name for name, _ in others]}

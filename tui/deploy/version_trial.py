@@ -62,9 +62,9 @@ class VersionTrial:
         install = self.install
         record = self.wanted()
         write_json(install.record_file, {**record, "row": None})
-        install.switch_to(record["version"])
         respond(step="starting the agent")
         self.compile(record)
+        install.switch_to(record["version"])
         self.start(record)
         row = self.wait_until_up(FIRST_START_TIMEOUT_S, record)
         if row is None:
