@@ -84,10 +84,10 @@ def _current_mesh(folder: Path) -> Iterator[list[NspawnHost]]:
 @contextlib.contextmanager
 def _previous_mesh(folder: Path) -> Iterator[list[NspawnHost]]:
     with _network(folder, "b") as (operator, hosts):
-        operator.install_release(LATEST_RELEASE)
-        for host in hosts:
-            operator.output(f"qd deploy root@{host.name} --mesh lab --wheels {LATEST_RELEASE}")
-        _add_contact_and_checks(operator)
+        with operator.using_release(LATEST_RELEASE):
+            for host in hosts:
+                operator.output(f"qd deploy root@{host.name} --mesh lab")
+            _add_contact_and_checks(operator)
         yield hosts
 
 

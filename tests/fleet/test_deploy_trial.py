@@ -65,7 +65,7 @@ def check_agent_ignores_another_version(here: LocalHost, pid: int) -> None:
     current.unlink()
     current.symlink_to(broken)
     assert "hello" in qd("run", "one", "--", "echo", "hello")
-    assert "authorized_operators" in qd("du", "one", str(here.code / "home/config"))
+    assert "authorized_operators" in qd("du", f"one:{here.code}/home/config")
     wait_until(lambda: json.loads(qd("nodes", "--json"))[0]["fresh"] is False, "the agent is outdated")
     current.unlink()
     current.symlink_to(running)
