@@ -41,13 +41,37 @@ class _ReceivedEnough(Exception):
     """Raised instead of reading past RECEIVED_MAX."""
 
 
+class _Reader:
+    """Reads a response from a connection, up to RECEIVED_MAX bytes."""
+
+    def __init__(self, connection: Connection) -> None:
+        self._connection = connection
+        self.received_bytes = 0
+
+    async def receive(self) -> bytes:
+        """Returns the next bytes, or empty bytes at the end of the response."""
+        if self.received_bytes >= RECEIVED_MAX:
+            raise _ReceivedEnough
+        try:
+            data = await self._connection.receive()
+        except OSError as error:
+            # With TLS 1.3 the alert about a missing client certificate arrives after the handshake.
+            reason = str(getattr(error, "reason", ""))
+            if "ALERT" in reason:
+                raise ProbeFailed("tls", reason.replace("_", " ").lower()) from error
+            logger.debug("treating %s as the end of the response", type(error).__name__)
+            return b""
+        self.received_bytes += len(data)
+        return data
+
+
 class Exchange:
     """One HTTP request and its response, which is read only as far as needed. The methods raise ProbeFailed."""
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
-        self._http = HttpExchange(self._receive)
-        self._received_bytes = 0
+        self._reader = _Reader(connection)
+        self._http = HttpExchange(self._reader.receive)
 
     async def send_request(self, endpoint: Endpoint, request: Request) -> tuple[int, bytes]:
         """Sends the request, and returns the response's (status, `Location` header). Skips 1xx responses."""
@@ -108,7 +132,7 @@ class Exchange:
         return self._missing_text_message(contains, size) if is_missing else ""
 
     def _missing_text_message(self, contains: str, body_bytes: int) -> str:
-        if body_bytes >= BODY_MAX or self._received_bytes >= RECEIVED_MAX:
+        if body_bytes >= BODY_MAX or self._reader.received_bytes >= RECEIVED_MAX:
             return "without the expected text in its first MiB; no more is read"
         if contains.isascii():
             return "without the expected text"
@@ -148,21 +172,6 @@ class Exchange:
             )
         except InvalidRequest:
             raise ProbeFailed("unable", "a header can't be sent; it has to be one line") from None
-
-    async def _receive(self) -> bytes:
-        if self._received_bytes >= RECEIVED_MAX:
-            raise _ReceivedEnough
-        try:
-            data = await self._connection.receive()
-        except OSError as error:
-            # With TLS 1.3 the alert about a missing client certificate arrives after the handshake.
-            reason = str(getattr(error, "reason", ""))
-            if "ALERT" in reason:
-                raise ProbeFailed("tls", reason.replace("_", " ").lower()) from error
-            logger.debug("treating %s as the end of the response", type(error).__name__)
-            return b""
-        self._received_bytes += len(data)
-        return data
 
 
 def _has_text(data: bytes, text: str, charset: re.Match[bytes] | None) -> bool:
