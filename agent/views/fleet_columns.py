@@ -297,7 +297,7 @@ FLEET = (
     FleetColumn(
         "build", "BUILD", "word", (12,), 9, _text_cell(lambda row: row.text("build")),
         lambda row, now: row.text("build") or None, "the agent's running build", needs="builds",
-        graphic="build", dashboard={"urgent": "older"},
+        graphic="build", dashboard={"urgent": "versions"},
     ),
     FleetColumn(
         "addr", "ADDRESS", "text", (15, 24), 10, _text_cell(lambda row: row.text("addr")),

@@ -188,6 +188,10 @@ class CannedAgent:
                 "watch": self._watch,
                 "follow": self._follow,
                 "doctor": self._doctor,
+                "others_events": self._others_events,
+                "alert_rules": self._alert_rules,
+                "checks": _as_stream(partial(self._list_rows, [])),
+                "service_log": self._service_log,
                 **self.more_methods,
                 "daemons": self._daemons,
                 "failures": self._failures,
@@ -221,7 +225,8 @@ class CannedAgent:
     async def _nodes(self, link: Link, params) -> Any:
         if params.get("mesh") not in (None, self.mesh):
             raise Refused("unknown_mesh", f"mesh {params['mesh']}: not known to {self.name}")
-        yield {"rows": self.rows, "answered_by": self.name, "meshes": [self.mesh]}
+        away = {"count": 0, "named": []}
+        yield {"rows": self.rows, "answered_by": self.name, "meshes": [self.mesh], "away": away}
 
     async def _node(self, link: Link, params) -> Any:
         found = next(r for r in self.rows if r["id"] == params["id"])
@@ -231,6 +236,12 @@ class CannedAgent:
 
     async def _events(self, link: Link, params) -> Any:
         yield {"events": self.events[-params["limit"] :] if params["limit"] else []}
+
+    async def _others_events(self, link: Link, params) -> Any:
+        return {"events": [], "next": 0, "answered_by": self.name}
+
+    async def _alert_rules(self, link: Link, params) -> Any:
+        return {"rules": []}
 
     async def _meshes(self, link: Link, params) -> Any:
         publisher = {"id": None, "name": None, "addr": None}
@@ -257,7 +268,7 @@ class CannedAgent:
             "wall_ms": int(time.time() * 1000) + self.skew_ms,
             "mesh": found["mesh"],
             "name": found["name"],
-            "level": LEVEL,
+            "level": found["level"],
             "route": "local" if params["target"] == self.id else "direct",
         }
 
@@ -294,6 +305,9 @@ class CannedAgent:
         self.asked_logs.append(params)
         for line in self.lines[-params["limit"] :] if params["limit"] else []:
             yield line
+
+    def _service_log(self, link: Link, params) -> AsyncIterator[Any]:
+        return self._daemon_log(link, {**params, "daemon": params["name"]})
 
     async def _doctor(self, link: Link, params) -> Any:
         code = {"what": "code", "ok": False, "text": f"runs build {BUILD}, stale: build another is installed"}

@@ -150,10 +150,10 @@ async def attach_any(
             link = await opened.log_in(keys, "op")
             client = HostClient(link, await _say_hello(link), route, home, operator_key, origin)
             is_wanted_mesh = not meshes or client.mesh in meshes
-            if is_wanted_mesh:
-                await _verify_mesh(home, client)
             if is_wanted_mesh and not for_upgrade:
                 await client.require_supported()
+            if is_wanted_mesh:
+                await _verify_mesh(home, client)
             if is_wanted_mesh and not has_partial_view:
                 await _store_known_hosts(home, client)
         except QuarterdeckError as error:

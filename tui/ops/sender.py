@@ -62,8 +62,6 @@ OnStage = Callable[[str], None]
 class OpClient(RequestClient, Challenger, Protocol):
     """The methods of a client that sending an op needs."""
 
-    async def nodes(self) -> list[ListedNode]: ...
-
     async def op(
         self,
         target: str,

@@ -85,11 +85,11 @@ def lists(home):
         ("disks state:full", "mount", ["/srv", "/var"]),
         ("disks web state:full", "mount", ["/srv"]),
         ("disks tag.zone=a !state:full", "mount", ["/"]),
-        ("disks state:degraded", "mount", ["/var"]),  # selected hosts in 0.6.0
+        ("disks state:degraded", "mount", ["/var"]),  # selects hosts
         ("disks all", "mount", ["/", "/srv", "/var"]),
         ("services kind:container", "name", ["shop"]),
         ("services name:nginx", "name", ["nginx.service"]),
-        ("services name:db", "name", ["shop"]),  # selected hosts in 0.6.0
+        ("services name:db", "name", ["shop"]),  # selects hosts
         ("services unit:nginx", "name", ["nginx.service"]),
         ("nodes state:degraded", "name", ["db"]),
         ("hosts web db", "name", ["web", "db"]),

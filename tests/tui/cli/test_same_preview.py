@@ -109,7 +109,7 @@ def mesh(home):
     agent.rows += [row("web", WEB, kind="compute"), row("db", DB, kind="gateway")]
     for each in agent.rows:
         each.update(level=LEVEL, period_ms=5000)
-    agent.replicas = [{"chain": "notes", "holders": ["web"]}]
+    agent.replicas = [{"chain": "notes", "holders": ["web"], "held": 1}]
     alert = {"mesh": "alpha", "name": "disk full", "since_ms": 5000}
     lists = {
         "alerts": [

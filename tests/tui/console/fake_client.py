@@ -115,6 +115,7 @@ class FakeClient:
             "daemons": daemons() if self.daemon_rows is None else self.daemon_rows,
             "failures": failures() if self.failure_rows is None else self.failure_rows,
             "chains": chains() if self.chain_rows is None else self.chain_rows,
+            "checks": [],
             **self.lists,
         }
         if (rows := lists.get(spec.name)) is None:

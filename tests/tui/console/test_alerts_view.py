@@ -202,7 +202,7 @@ def test_enter_explains_the_alert_and_follows_its_changes(size: tuple[int, int])
     asyncio.run(main())
 
 
-def test_old_agent_explains_nothing_and_a_second_enter_opens_the_host() -> None:
+def test_alert_without_decisions_says_so_and_a_second_enter_opens_the_host() -> None:
     frame = first_frame()
     client = AlertingClient(frame)
 
@@ -213,7 +213,7 @@ def test_old_agent_explains_nothing_and_a_second_enter_opens_the_host() -> None:
             await here.press("0")
             await here.shows("web-2")
             await here.press("enter")
-            await here.shows("Alert of mesh alpha", "0.6.0 or older", "open host")
+            await here.shows("Alert of mesh alpha", "the host that sends this alert", "open host")
             assert "web-1 is dead" not in here.text.partition("Alert of mesh")[2]
             await here.press("enter")
             await here.until(lambda: here.app.ctx.node_id == host.id, "the page of the host")

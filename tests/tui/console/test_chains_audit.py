@@ -227,14 +227,14 @@ def test_audit_view_tells_outcomes_and_asks_only_for_the_end(monkeypatch: pytest
     asyncio.run(main())
 
 
-def test_agent_without_chains_or_audit_is_to_be_updated() -> None:
+def test_chains_and_audit_show_a_refusal_until_a_reload() -> None:
     async def main() -> None:
         async with console() as here:
-            here.client.chain_rows = here.client.audit_rows = Refused("unknown_method", "no method here")
+            here.client.chain_rows = here.client.audit_rows = Refused("busy", "too many calls")
             await here.press("5")
-            await here.shows("alpha.console.31aa90 runs an older version")
+            await here.shows("too many calls")
             await here.press("8")
-            await here.shows("alpha.console.31aa90 runs an older version")
+            await here.shows("too many calls")
             here.client.chain_rows = here.client.audit_rows = []
             await here.press("f5")
             await here.shows("no command is recorded in alpha", "qd audit --export DIR")

@@ -86,16 +86,17 @@ def test_narrow_uptime_bar_keeps_every_outage_and_unknown_is_not_up() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("reason", "note"), [(NO_AGGREGATOR, "no host"), (None, "a host is")])
-def test_failure_rings_say_why_they_lack_the_outages_of_checks(reason: str | None, note: str) -> None:
+def test_failure_rings_say_why_they_lack_the_outages_of_checks() -> None:
     async def main() -> None:
         agent = MeshWithChecks()
-        agent.lists["checks"] = lambda query: [{**row, "reason": reason} for row in agent._checks(query)]
+        agent.lists["checks"] = lambda query: [
+            {**row, "reason": NO_AGGREGATOR} for row in agent._checks(query)
+        ]
         async with console(size=(160, 45), clients=[agent], lookout=True) as here:
             await here.press(":", *f"fleet {agent.host['name']}", "enter")
-            await here.shows(f"failed checks are omitted: {note}")
+            await here.shows("failed checks are omitted: no host")
             await here.press("enter")
-            await here.shows("last 12h", f"failed checks are omitted: {note}")
+            await here.shows("last 12h", "failed checks are omitted: no host")
 
     asyncio.run(main())
 

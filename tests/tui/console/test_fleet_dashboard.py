@@ -9,6 +9,7 @@ import pytest
 
 from agent.core.lists import LISTS
 from discovery.errors import Unreachable
+from discovery.versions import LEVEL
 from tests.tui.console.console_fixture import NORMAL, WIDE, Console
 from tests.tui.console.fake_client import FakeClient
 from tests.tui.console.fake_lists import failures
@@ -229,13 +230,13 @@ def test_services_are_only_ok_if_they_were_read(services: object, failing: int |
     asyncio.run(main())
 
 
-def test_host_with_an_older_version_is_not_called_up_to_date() -> None:
+def test_host_with_another_version_is_not_called_up_to_date() -> None:
     async def main() -> None:
-        async with sample_console(WIDE, client_of(row("web-1", 1, level=5), row("web-2", 2))) as here:
-            await here.shows("BUILD", "version 0.5, older than this console")
+        async with sample_console(WIDE, client_of(row("web-1", 1, level=LEVEL - 1), row("web-2", 2))) as here:
+            await here.shows("BUILD", "another version than this console")
             assert "up to date" not in here.text
             await here.press("2")
-            await here.shows("1 node with an older version", "version 0.5: `qd deploy` upgrades it")
+            await here.shows("1 node with another version", "another version: `qd deploy` upgrades it")
 
     asyncio.run(main())
 

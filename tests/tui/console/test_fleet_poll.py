@@ -268,7 +268,7 @@ def test_replicas_to_drop_are_picked_from_what_the_node_holds() -> None:
             await here.press("down", "D")
             await here.shows("alpha.console.31aa90 knows of none")
             held = [
-                {"chain": c, "holders": ["alpha.broker.77b1e9", "x"], "desired": 3}
+                {"chain": c, "holders": ["alpha.broker.77b1e9", "x"], "held": 2, "desired": 3}
                 for c in ("orders", "users")
             ]
             here.client.doc = {"replicas": held, "answered_by": "alpha.broker.77b1e9"}
@@ -455,16 +455,16 @@ async def test_poll_has_one_request_in_flight_and_is_due_at_once_after_a_stop():
 
 
 @in_event_loop
-async def test_poll_of_an_old_agent_pauses_until_a_manual_retry():
+async def test_poll_reports_each_failure_and_recovers():
     ctx = FakeContext()
     responses = [
-        Refused("unknown_method", "daemons"),
+        Refused("busy", "too many calls"),
         KeyError("rows"),
         Listing(more={fleet_poll.PENDING: ["edge"]}),
     ]
     poll = fleet_poll.FleetPoll(ctx, ctx.view, ctx.daemons, AsyncMock(side_effect=responses), Mock())
-    await tick(poll.beat, 3)
-    assert "older version" in poll.error
+    await tick(poll.beat)
+    assert poll.error == "too many calls"
     await tick(partial(poll.beat, at_once=True))
     assert poll.error == "KeyError: 'rows'"
     await tick(poll.beat)

@@ -35,7 +35,7 @@ async def refresh(poll, **fields):
     ("missing", "error", "is_denied"),
     [
         (Unanswered(silent={"web-1"}), "web-1 didn't respond", False),
-        (Unanswered(old={"web-1"}), "older version", False),
+        (Unanswered(old={"web-1"}), "another version", False),
         (Unanswered(refused={"web-1": Refused("role", "no")}), "not allowed for your role in mesh lab", True),
     ],
 )

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from agent.core.ops.job_args import JobArgs
-from discovery.levels import PATCHING
+from discovery.versions import LEVEL
 from tests.tui.console.console_fixture import NORMAL, WIDE, console
 from tests.tui.console.fake_meshes import meshes, remote_row
 from tests.tui.console.fake_nodes import first_frame, row
@@ -16,9 +16,9 @@ ME, ONE, TWO = (f"{number:016x}" for number in (0x31AA90, 1, 2))
 
 def hosts(**second):
     rows = [
-        row("alpha.console.31aa90", 0x31AA90, source="self", level=PATCHING),
-        row("web-1", 1, level=PATCHING, patches=7, security_patches=2),
-        row("web-2", 2, **{"level": PATCHING, **second}),
+        row("alpha.console.31aa90", 0x31AA90, source="self", level=LEVEL),
+        row("web-1", 1, level=LEVEL, patches=7, security_patches=2),
+        row("web-2", 2, **{"level": LEVEL, **second}),
     ]
     return first_frame() | {"rows": rows, "events": []}
 
@@ -112,7 +112,7 @@ def test_marked_hosts_go_one_after_the_other_once_their_number_is_typed():
     [
         ({"state": "dead"}, {}, "web-2: not running"),
         ({"max_role": "operate"}, {}, "max_role"),
-        ({"level": 1}, {}, "older version"),
+        ({"level": LEVEL - 1}, {}, "web-2 runs another version"),
         ({}, {"read_only": True}, "read-only mode"),
     ],
 )

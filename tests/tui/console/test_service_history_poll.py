@@ -7,7 +7,7 @@ from unittest.mock import Mock, patch
 import pytest
 
 from discovery.errors import Refused, Unreachable
-from discovery.levels import too_old
+from discovery.versions import other_version
 from tests.tui.console.console_fixture import NORMAL, WIDE
 from tests.tui.console.fake_context import FakeContext, in_event_loop, tick
 from tests.tui.console.sample_fleet import node_id
@@ -33,14 +33,14 @@ def test_charts_follow_the_selected_service_without_a_request_for_each_row(size)
 
 
 @pytest.mark.slow
-def test_older_host_is_named_instead_of_an_empty_chart():
+def test_refusal_is_shown_instead_of_an_empty_chart():
     async def refuse(method, params=None):
-        raise Refused("old_build", too_old("web-1"))
+        raise Refused("old_build", other_version("web-1"))
 
     async def scenario(here):
         here.client.ask = refuse
         await here.press("right", "right")
-        await here.shows("History unavailable: web-1 runs an older version")
+        await here.shows("History unavailable: web-1 runs another version")
 
     on_page(scenario)
 

@@ -13,7 +13,6 @@ from agent.core.lists.list_spec import ListSpec
 from agent.core.lists.listing import Listing, Query
 from agent.views.logs import LogSource, item_text
 from discovery.errors import Unreachable
-from discovery.versions import LEVEL
 from tests.tui.console.console_fixture import NORMAL, WIDE, Console
 from tests.tui.console.fake_client import send_done
 from tests.tui.console.sample_fleet import SampleClient, node_id, on_host
@@ -234,16 +233,12 @@ def test_log_of_a_project_name_merges_its_containers() -> None:
     asyncio.run(main())
 
 
-@pytest.mark.parametrize(("level", "text"), [(LEVEL, "Logs journal on web-1"), (5, "can't send its journal")])
-@pytest.mark.slow_variants
-def test_log_of_a_host_leads_to_its_journal(level: int, text: str) -> None:
+def test_log_of_a_host_leads_to_its_journal() -> None:
     async def main() -> None:
-        client = SampleClient()
-        client.nodes[node_id("web-1")]["level"] = level
-        async with sample_console(client=client, locator="logs from:web-1") as here:
+        async with sample_console(locator="logs from:web-1") as here:
             await here.shows("l opens the journal")
             await here.press("l")
-            await here.shows(text)
+            await here.shows("Logs journal on web-1")
 
     asyncio.run(main())
 

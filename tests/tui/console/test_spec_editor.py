@@ -12,12 +12,14 @@ from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 
+from agent.core.lists.nodes import decode_node
 from discovery.errors import Refused
 from discovery.rpc import Method
+from discovery.versions import LEVEL
 from tests.tui.console.console_fixture import Console, console
 from tests.tui.console.fake_context import FakeContext, in_event_loop, tick
 from tests.tui.console.fake_meshes import meshes
-from tests.tui.console.fake_nodes import WALL_MS
+from tests.tui.console.fake_nodes import WALL_MS, row
 from tui.console.messages import OpenDialog
 from tui.console.spec_editor import SpecEditor
 from tui.model.spec.spec_edits import Ignore
@@ -272,6 +274,16 @@ async def test_failed_editor_leaves_a_draft_that_the_next_edit_continues(editing
     assert "kept as a draft" in editing.ctx.status
     await editing.edit()
     assert editing.opened_text == NEW
+
+
+@in_event_loop
+async def test_change_is_refused_while_a_host_runs_another_version(editing):
+    outdated = decode_node(row("web-9", 9, mesh="lab", level=LEVEL - 1))
+    target = replace(await editing.editor.find_target("lab"), rows=[outdated])
+    with patch.object(editing.editor, "find_target", return_value=target):
+        await tick(partial(editing.editor.propose, "lab", "Ignore?", IGNORE_DISK))
+    assert "web-9 runs another version" in editing.ctx.status
+    editing.send.assert_not_called()
 
 
 @pytest.mark.parametrize("is_old", [True, False])

@@ -88,28 +88,22 @@ def signed_by(home: Home, key: Path | None) -> str:
 
 
 class FakeClient:
-    """A fake client of an agent that knows these keys. `methods` are the methods that the agent's version has."""
+    """A fake client of an agent that knows these keys."""
 
-    def __init__(self, roles: dict[str, dict[str, str | None]], *methods: str) -> None:
+    def __init__(self, roles: dict[str, dict[str, str | None]]) -> None:
         self._roles = roles
-        self._methods = methods
 
     async def ask(self, method: Method[Any, Any], params) -> Any:
-        if method.name not in self._methods:
-            raise Refused("unknown_method", f"no method {method.name!r} here")
-        if method.name == "operators":
-            return {"operators": [{"fingerprint": k, "role": r["mesh"]} for k, r in self._roles.items()]}
         return {"known": [self._roles.get(fingerprint(blob_of(key))) for key in params["keys"]]}
 
 
 @pytest.mark.real_time
-@pytest.mark.parametrize("methods", [("known_keys",), ("operators",)])
-def test_ssh_agent_key_known_to_the_target_signs(home: Home, agent: Path, methods: tuple[str, ...]) -> None:
+def test_ssh_agent_key_known_to_the_target_signs(home: Home, agent: Path) -> None:
     op = fingerprint_of(agent / "op.pub")
 
     async def chosen(verb: str, roles: dict[str, dict[str, str | None]]) -> str:
         signer = await find_signer(home, None)
-        return str((await choose_signer(signer, FakeClient(roles, *methods), "0" * 16, verb)).fingerprint)
+        return str((await choose_signer(signer, FakeClient(roles), "0" * 16, verb)).fingerprint)
 
     everywhere: dict[str, str | None] = {"role": "operate", "mesh": "operate"}
     assert asyncio.run(chosen("drain", {op: everywhere})) == op
@@ -122,7 +116,7 @@ def test_key_known_to_the_whole_mesh_is_preferred_over_one_of_a_single_host(home
     here: dict[str, str | None] = {"role": "admin", "mesh": None}
 
     async def chosen(verb: str, mesh: str) -> str:
-        asked = FakeClient({github: here, op: {"role": mesh, "mesh": mesh}}, "known_keys")
+        asked = FakeClient({github: here, op: {"role": mesh, "mesh": mesh}})
         return str((await choose_signer(await find_signer(home, None), asked, "0" * 16, verb)).fingerprint)
 
     assert asyncio.run(chosen("drain", "operate")) == op
@@ -255,22 +249,21 @@ def test_key_is_taken_from_the_option_the_home_the_ssh_agent_or_the_default_file
 
 
 @pytest.mark.parametrize(
-    ("first_role", "verb", "method", "chosen"),
+    ("first_role", "verb", "chosen"),
     [
-        ("admin", "drain", "known_keys", SECOND),
-        ("admin", "run", "known_keys", FIRST),
-        (None, "run", "known_keys", SECOND),
-        (None, "drain", "operators", SECOND),
+        ("admin", "drain", SECOND),
+        ("admin", "run", FIRST),
+        (None, "run", SECOND),
     ],
 )
 def test_sufficient_key_of_the_mesh_comes_before_one_of_the_host_and_then_any_known_key(
-    home, monkeypatch, first_role, verb, method, chosen
+    home, monkeypatch, first_role, verb, chosen
 ):
     fake_ssh_agent(monkeypatch, OPS1, OPS2)
     roles = {FIRST: {"role": first_role, "mesh": None}, SECOND: {"role": "operate", "mesh": "operate"}}
     signer = asyncio.run(find_signer(home, None))
-    assert asyncio.run(choose_signer(signer, FakeClient(roles, method), "0" * 16, verb)).fingerprint == chosen
-    best = asyncio.run(allowed_roles(signer, FakeClient(roles, "known_keys"), "0" * 16))
+    assert asyncio.run(choose_signer(signer, FakeClient(roles), "0" * 16, verb)).fingerprint == chosen
+    best = asyncio.run(allowed_roles(signer, FakeClient(roles), "0" * 16))
     assert best == (first_role or "operate", "operate")
 
 

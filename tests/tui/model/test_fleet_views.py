@@ -423,7 +423,7 @@ def test_names_of_daemons_are_forgotten_when_old_and_never_taken_of_those_that_d
 def test_only_held_chains_with_honest_names_can_be_picked() -> None:
     here = NodeRow(row("alpha.b.1", 1), 0.0)
     replicas = [
-        {"chain": "mine", "holders": ["alpha.b.1", "x"], "desired": 3},
+        {"chain": "mine", "holders": ["alpha.b.1", "x"], "held": 2, "desired": 3},
         {"chain": "other", "holders": ["x"]},
         {"chain": "evil\u202e", "holders": ["alpha.b.1"]},
         {"chain": None},

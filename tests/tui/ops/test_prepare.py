@@ -7,13 +7,13 @@ import pytest
 
 from agent.core.api.jobs import JobObstaclesResponse
 from agent.core.lists.listing import Listing, UnreadSource
-from agent.core.ops.job_args import SETTLE_MS
 from agent.core.unanswered import Unanswered
 from agent.views.alerts import AlertRow
+from agent.views.jobs import JobRow
 from agent.views.node_row import NodeRow
 from agent.views.registry import parse_locator
 from discovery.errors import QuarterdeckError, Refused
-from discovery.levels import LEVEL, PATCHING, SETTLING
+from discovery.versions import LEVEL
 from tests.tui.console.fake_nodes import row
 from tui.exit_codes import status_of
 from tui.model.ops.job_plan import JobOptions
@@ -22,6 +22,7 @@ from tui.ops.prepare import (
     Details,
     FleetView,
     HostChoice,
+    JobControlOperation,
     JobOperation,
     NodeOperation,
     ServiceOperation,
@@ -32,7 +33,7 @@ from tui.ops.prepare import (
 from tui.ops.prepare.images import image_fields
 
 PATCH = {"patch": {"security": False}}
-OLD = {"level": SETTLING - 1}
+OLD = {"level": LEVEL - 1}
 LIMITED = {"max_role": "operate"}
 
 
@@ -87,12 +88,11 @@ def forecast_with(operation, response):
             "b ca",
             ["without tag.rack, so never two of them at a time: b, c"],
         ),
-        (
-            job("b", {}),
-            {"b": OLD},
-            "b",
-            ["b: an older version, which only waits until the services run again"],
-        ),
+        (job("b"), {"c": OLD | {"state": "dead"}}, "b", []),
+        (job("b"), {"c": OLD | {"workstation": True}}, "b", []),
+        (job("b"), {"c": OLD | {"kind": "console"}}, "b", []),
+        (job("b"), {"c": OLD | {"mesh": "beta"}}, "b", []),
+        (job("b"), {"c": {"level": None, "source": "spawned", "state": "joining"}}, "b", []),
     ],
 )
 def test_job_has_the_batches_and_warnings_that_its_hosts_require(operation, hosts, batches, warnings):
@@ -110,9 +110,8 @@ def test_job_has_the_batches_and_warnings_that_its_hosts_require(operation, host
         (job(is_named=True), {"b": LIMITED}, "max_role"),
         (job(batch="0"), {}, "--batch 0"),
         (job(apart="tag.rack"), {}, "none of these hosts has this tag"),
-        (job("b"), {"a": {"level": PATCHING - 1}}, "a runs an older version"),
-        (job(fields={}, settle_ms=0), {"b": OLD}, "take --settle"),
-        (job(fields={}, settle_ms=SETTLE_MS), {"b": OLD}, "take --settle"),
+        (job("b"), {"a": OLD, "c": OLD}, "a, c run another version"),
+        (job("b", fields={}), {"c": {"level": LEVEL + 1}}, "c runs another version"),
     ],
 )
 def test_job_that_cannot_start_is_refused(operation, hosts, error):
@@ -120,22 +119,23 @@ def test_job_that_cannot_start_is_refused(operation, hosts, error):
         prepared(operation, hosts)
 
 
-@pytest.mark.parametrize(
-    ("settle_ms", "host", "fields"),
-    [(0, {}, {"settle_ms": 0}), (1, {}, {"settle_ms": 1}), (SETTLE_MS, {}, {}), (0, OLD, {})],
-)
-def test_settle_time_is_sent_unless_it_is_the_default_of_the_hosts(settle_ms, host, fields):
-    assert prepared(job("b", {}, settle_ms=settle_ms), {"b": host}).fields == fields
+@pytest.mark.parametrize(("settle_ms", "fields"), [(0, {"settle_ms": 0}), (1, {"settle_ms": 1}), (None, {})])
+def test_settle_time_is_sent_only_if_it_was_given(settle_ms, fields):
+    assert prepared(job("b", {}, settle_ms=settle_ms), {}).fields == fields
+
+
+def test_job_can_be_cancelled_but_not_resumed_during_an_upgrade():
+    jobs = [JobRow({"id": "j", "mesh": "alpha", "state": "paused", "hosts": []}, 0)]
+    assert prepared(JobControlOperation("job_cancel", jobs), {"c": OLD}).forecast.count == 1
+    with pytest.raises(Refused, match="c runs another version"):
+        prepared(JobControlOperation("job_resume", jobs), {"c": OLD})
 
 
 @pytest.mark.parametrize("operation", [job(), job(fields={}, reboot="needed"), NodeOperation("kill", ["b"])])
-@pytest.mark.parametrize(
-    ("failure", "warns"),
-    [(TimeoutError(), True), (Refused("role", "no"), True), (Refused("old_build", "old"), False)],
-)
-def test_failed_query_is_a_warning_unless_the_agent_lacks_the_feature(operation, failure, warns):
+@pytest.mark.parametrize("failure", [TimeoutError(), Refused("role", "no")])
+def test_failed_query_is_a_warning(operation, failure):
     assert operation.has_remote_warnings
-    assert ("can't determine" in " ".join(forecast_with(operation, failure).warnings)) == warns
+    assert "can't determine" in " ".join(forecast_with(operation, failure).warnings)
 
 
 def test_reboot_warns_about_each_host_whose_services_are_unknown():
@@ -215,7 +215,7 @@ IMAGE_PLAN = {"changes": {}, "held": {}, "unmatched": [], "notes": []}
     ("hosts", "plan", "rollback", "status", "text"),
     [
         ({"a": {"restriction": "read_only"}}, {}, False, 4, "read-only"),
-        ({"c": {"level": 6}}, {}, False, 1, "c runs an older version"),
+        ({"c": OLD}, {}, False, 1, "c runs another version"),
         ({}, {"unmatched": ["shop/app"]}, False, 2, "no such project"),
         ({}, {"unmatched": ["shop/app"], "notes": ["single services"]}, True, 2, "single services"),
         ({}, {"held": {"shop/app": "no previous image"}}, True, 1, "no previous image"),

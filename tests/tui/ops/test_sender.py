@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from agent.core.lists.nodes import ListedNode, decode_node
+from agent.core.lists.nodes import decode_node
 from agent.core.ops.message import decode_op, signed_ms
 from agent.process.home import Home
 from discovery import sshsig
@@ -36,11 +36,6 @@ class FakeClient:
         self.messages: list[tuple[bytes, str]] = []
         self.skew_ms = skew_ms
         self.challenge_error: Exception | None = None
-        self.version: dict[str, object] = {"level": LEVEL}
-        self.rows: list[dict[str, Any]] = []
-
-    async def nodes(self) -> list[ListedNode]:
-        return [decode_node(row) for row in self.rows]
 
     async def challenge(self, target: str) -> dict[str, Any]:
         if self.challenge_error is not None:
@@ -53,7 +48,7 @@ class FakeClient:
             "mesh": "alpha",
             "name": "n",
             "route": "direct",
-            **self.version,
+            "level": LEVEL,
         }
 
     async def op(
@@ -270,43 +265,13 @@ def test_wait_for_alive_ends_with_a_degraded_node_of_the_new_process_too() -> No
     )
 
 
-@pytest.mark.parametrize(
-    ("version", "signed", "note"),
-    [
-        ({}, None, "an older version, which doesn't store the reason or planned end"),
-        ({"features": ["copy_keep", "confirm"]}, "new disk", None),
-    ],
-    ids=["0.2.0", "0.3.0"],
-)
-def test_reason_is_signed_once_and_only_for_a_node_that_reads_it(
-    version: dict[str, object], signed: str | None, note: str | None
-) -> None:
-    client = FakeClient({"result": "done"})
-    client.version = version
-    result, _ = send(client, "cordon", reason="new disk")
-    assert [decode_op(message).reason for message, _ in client.messages] == [signed]
-    assert (result["result"], result["reason"]) == ("done", note)
-
-
 def test_op_that_a_node_does_not_know_names_the_upgrade() -> None:
     result, _ = send(FakeClient({"result": "refused", "code": "unknown_op", "reason": "what?"}), "uncordon")
-    assert result["reason"] == "n runs an older version that can't do this; upgrade its host with `qd deploy`"
+    assert result["reason"] == "n runs another version of Quarterdeck; finish the upgrade with `qd deploy`"
 
 
-@pytest.mark.parametrize(
-    ("workstations", "reasons"),
-    [((False, True), ["known"]), ((False, None), [None, "known"])],
-    ids=["no old node", "a node of 0.2.0"],
-)
-def test_ack_with_a_reason_is_signed_twice_only_for_older_nodes(
-    workstations: tuple[bool | None, ...], reasons: list[str | None]
-) -> None:
-    client = FakeClient({"result": "done"}, {"result": "done"})
-    client.rows = [
-        {"id": TARGET if at == 0 else "b", "mesh": "alpha", "workstation": flag}
-        for at, flag in enumerate(workstations)
-    ]
-    client.rows.append({"id": "c", "mesh": "beta", "workstation": None})
+def test_ack_with_a_reason_is_signed_once() -> None:
+    client = FakeClient({"result": "done"})
     result, _ = send(client, "ack", ids=["a" * 16], reason="known")
     assert result["result"] == "done"
-    assert [decode_op(message).reason for message, _ in client.messages] == reasons
+    assert [decode_op(message).reason for message, _ in client.messages] == ["known"]

@@ -113,7 +113,7 @@ def _build_entry(card: NodeCard) -> Span | None:
     if row.runs_old_code:
         return "STALE: update restarts it with the installed version", "warn"
     if runs_other_version(row.fields):
-        return "another version: `qd deploy` finishes the upgrade", "warn"
+        return "another version: `qd deploy` upgrades it", "warn"
     if row.present and row.fields.build:
         freshness = "fresh" if row.fields.fresh else "freshness unknown"
         return f"{row.fields.build}, {freshness}", "text"

@@ -68,7 +68,7 @@ def host_facts(rows: list[NodeRow], me: str, publishers: Collection[str]) -> fro
     """
     facts = fleet_facts(rows, me, publishers)
     if any(row.is_host and runs_other_version(row.fields) for row in rows):
-        facts |= {"builds", "older"}
+        facts |= {"builds", "versions"}
     return facts if any(map(node_marks, rows)) else facts - {"marks"}
 
 

@@ -5,12 +5,10 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from agent.core.lists.listing import Listing
 from agent.views.events import EventRow, RecentEvents
 from agent.views.failures import FailureRow
-from agent.views.node_row import NodeRow
 from agent.views.spans import line_text, line_width
-from tui.model.charts.failure_ring import FleetFailures, HostFailures, timeline
+from tui.model.charts.failure_ring import HostFailures, timeline
 from tui.model.charts.host_timelines import Occurrence, timeline_lines
 from tui.model.fleet.event_feed import feed_entries, feed_lines
 from tui.model.fleet.problem_items import ProblemItem, problem_lines
@@ -102,17 +100,6 @@ def test_refused_login_keeps_its_address_and_reason() -> None:
         "reason": "login",
     }
     assert feed_text(event) == "web-1  refused a login from 10.0.0.4:51000: its key is not accepted"
-
-
-def test_failure_of_a_repaired_unit_stays_for_an_hour() -> None:
-    host = NodeRow({"id": "1", "state": "alive"}, 0.0)
-    failures = FleetFailures()
-    failure = {"node": "web-1", "node_id": "1", "source": "unit", "target": "nginx", "at_ms": 1, "age_ms": 0}
-    failures.fold(Listing([failure]), 0.0)
-    failures.fold(Listing(), 600.0)
-    assert [row.target for row in failures.of_host(host).rows] == ["nginx"]
-    failures.fold(Listing(), 3601.0)
-    assert not failures.of_host(host).rows
 
 
 def test_long_title_does_not_shorten_other_causes() -> None:

@@ -13,14 +13,12 @@ from agent.views.events import EventRow
 from agent.views.fleet import Fleet
 from agent.views.glyphs import UNICODE
 from agent.views.spans import line_text, line_width
-from discovery.errors import Refused
 from tests.tui.console.console_fixture import console
 from tests.tui.console.fake_lists import daemon
 from tests.tui.console.fake_nodes import first_frame, row
 from tests.tui.model.ops.test_service_ref import unit
 from tui.cli import text_table
 from tui.cli.program import COMMANDS, SECTIONS
-from tui.console import fleet_poll
 from tui.model.host_page import node_sections
 from tui.model.host_page.facts import event_lines
 from tui.model.host_page.node_page import node_page
@@ -44,6 +42,7 @@ DOC: dict[str, Any] = {
         {
             "chain": "orders",
             "holders": [NAME, "alpha.gateway.4f1a77"],
+            "held": 2,
             "desired": 3,
             "leader": NAME,
             "intent": "drop",
@@ -237,28 +236,6 @@ def test_event_from_days_before_the_others_has_a_date() -> None:
 @pytest.mark.slow
 def test_page_of_an_invalid_document_never_raises(doc: dict[str, Any]) -> None:
     page({**DOC, **doc})
-
-
-def test_agent_that_does_not_know_the_question_is_not_asked_over_and_over(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(fleet_poll, "EVERY_S", 0.0)
-
-    async def main() -> None:
-        async with console() as here:
-            here.client.chain_rows = Refused("unknown_method", "no method 'chains' here")
-            await here.press("5")
-            await here.shows("runs an older version that can't")
-            asked = len(here.client.polled)
-            for _ in range(3):
-                here.app._tick()
-                await asyncio.sleep(0)
-            assert len(here.client.polled) == asked
-            here.client.chain_rows = None
-            await here.press("f5")
-            await here.shows("5 chains")
-
-    asyncio.run(main())
 
 
 def test_sections_of_the_help_name_only_commands_there_are() -> None:

@@ -127,7 +127,12 @@ class IncidentCollector:
     async def _mask_stored_secrets(self) -> None:
         """Requests each mesh's agent to mask the values of `qd secrets` in its responses. Adds a warning on failure."""
         for client in self._agents.values():
-            if (await client.ask(MASK_SECRETS, Empty())).get("lacking"):
+            try:
+                is_masked = not (await client.ask(MASK_SECRETS, Empty())).get("lacking")
+            except Refused as error:  # The key may have only the role `observe` in this mesh.
+                logger.debug("%s refused to mask secrets: %s", client.name, error.code)
+                is_masked = False
+            if not is_masked:
                 warning = f"{client.name} can't mask the values of `qd secrets`, so the file may contain some"
                 self._missing[f"{warning}; save it --via a host that has them"] = None
 

@@ -1,4 +1,4 @@
-"""Tests of what `qd copy` asks of a target, by how the destination was written and by what the target knows."""
+"""Tests of what `qd copy` asks of a target, by how the destination was written."""
 
 from __future__ import annotations
 
@@ -8,34 +8,30 @@ from typing import Any
 import pytest
 
 from tests.tui.cli.run_qd import Qd, one_line
-from tui.cli.commands.operate.copy_files import Destination, warn_of_permissions
+from tui.cli.commands.operate.copy_files import Destination, warn_of_world_readable
 
 
 @pytest.mark.parametrize(
-    ("to", "new", "old"),
+    ("to", "fields"),
     [
         (
             Destination("/etc", True, None, None),
             {"path": "/etc/app.conf", "keep": True},
-            {"path": "/etc/app.conf", "mode": 0o644},
         ),
         (
             Destination("/", True, None, "ops1"),
             {"path": "/app.conf", "keep": True, "owner": "ops1"},
-            {"path": "/app.conf", "mode": 0o644, "owner": "ops1"},
         ),
         (
             Destination("/etc/new.conf", False, 0o600, None),
             {"path": "/etc/new.conf", "name": "app.conf", "keep": True, "mode": 0o600},
-            {"path": "/etc/new.conf/app.conf", "mode": 0o600},
         ),
     ],
 )
-def test_earlier_build_is_asked_in_its_own_words(
-    to: Destination, new: dict[str, Any], old: dict[str, Any]
+def test_destination_is_sent_as_a_path_or_as_a_path_with_a_name(
+    to: Destination, fields: dict[str, Any]
 ) -> None:
-    assert to.fields("app.conf", {"level": 3}) == new
-    assert to.fields("app.conf", {}) == old
+    assert to.fields("app.conf") == fields
 
 
 @pytest.mark.parametrize(
@@ -60,12 +56,12 @@ def test_owner_is_a_user_without_a_group(qd: Qd, owner: str) -> None:
     assert qd("copy", "file", "web-1:/etc/", "--owner", owner) == 2 and "not a user" in one_line(qd.err)
 
 
-@pytest.mark.parametrize(("open_to_all", "warned"), [(True, True), (None, True), (False, False)])
+@pytest.mark.parametrize(("open_to_all", "warned"), [(True, True), (False, False)])
 def test_copy_of_a_closed_file_warns_only_where_others_can_read_it(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], open_to_all: bool | None, warned: bool
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], open_to_all: bool, warned: bool
 ) -> None:
     file = tmp_path / "secret"
     file.touch(mode=0o600)
-    row = {"node": "web-1", "file": str(file), "result": "done", "created": True, "old_build": False}
-    warn_of_permissions([{**row, "open_to_all": open_to_all}], Destination("/srv/secret", False, None, None))
+    row = {"node": "web-1", "file": str(file), "result": "done", "created": True}
+    warn_of_world_readable([{**row, "open_to_all": open_to_all}])
     assert ("all users can read the new file on web-1" in capsys.readouterr().err) is warned

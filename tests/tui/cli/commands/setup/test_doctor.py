@@ -10,6 +10,7 @@ import pytest
 
 from agent.core.lists.nodes import decode_node
 from agent.process.home import Home
+from discovery.versions import LEVEL
 from tests.tui.deploy.test_python_check import BUILDS
 from tui.cli.commands.setup.doctor import _check_hosts, local_checks
 
@@ -56,22 +57,24 @@ WELL = {"python": {"version": "3.13.1", "path": "/p", "bundled": True}, "self_te
 def test_first_line_of_a_host_names_its_trouble(
     row: dict[str, object], state: Any, ok: bool | None, text: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("QD_DEPLOY_PYTHON", "system")
-    first = asyncio.run(_check_hosts([decode_node({**ROW, **row})], {"web-1": state}, set()))[0]
+    monkeypatch.setattr("tui.deploy.python_builds.list_builds", list)
+    first = asyncio.run(_check_hosts([decode_node({**ROW, **row})], {"web-1": state}))[0]
     assert (first["node"], first["ok"]) == ("web-1", ok) and text in first["text"]
 
 
-@pytest.mark.parametrize(("chosen", "warns"), [("", True), ("bundled", True), ("/srv/python.tar.gz", False)])
-def test_newer_python_is_offered_only_if_deploy_would_bring_it(
-    chosen: str, warns: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("QD_DEPLOY_PYTHON", chosen)
+def test_newer_bundled_python_is_offered(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tui.deploy.python_builds.list_builds", lambda: BUILDS)
-    assert (
-        "newer Python" in str(asyncio.run(_check_hosts([decode_node(ROW)], {"web-1": WELL}, set())))
-    ) is warns
+    assert "newer Python" in str(asyncio.run(_check_hosts([decode_node(ROW)], {"web-1": WELL})))
 
 
-def test_host_with_an_older_version_gets_a_warning() -> None:
-    checks = asyncio.run(_check_hosts([decode_node({**ROW, "level": 5})], {}, set()))
-    assert "0.5, older than this qd" in str(checks)
+@pytest.mark.parametrize(
+    ("row", "warned"),
+    [
+        ({"level": LEVEL - 1}, ["web-1"]),
+        ({"level": LEVEL}, []),
+        ({"level": LEVEL - 1, "workstation": True}, []),
+    ],
+)
+def test_host_with_an_unfinished_upgrade_gets_a_warning(row: dict[str, object], warned: list[str]) -> None:
+    checks = asyncio.run(_check_hosts([decode_node({**ROW, **row})], {}))
+    assert [check["node"] for check in checks if "finish the upgrade" in check["text"]] == warned

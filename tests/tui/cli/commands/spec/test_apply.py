@@ -26,6 +26,7 @@ from agent.spec.parser import read_spec
 from discovery import sshsig
 from discovery.errors import Refused, Unreachable
 from discovery.lifecycle import State
+from discovery.versions import LEVEL
 from tests.tui.fake_agent import CannedAgent, home_with_meshes, row
 from tui.cli.program import main
 from tui.ops.op_result import RESULT_KEYS
@@ -269,7 +270,7 @@ def test_daemon_that_fits_nowhere_is_told_before_anything_is_sent(qd: Qd, agent:
     )
 
 
-def test_invalid_spec_accepted_by_older_version_is_still_shown(qd: Qd, agent: JudgingAgent) -> None:
+def test_active_spec_that_is_invalid_is_still_shown(qd: Qd, agent: JudgingAgent) -> None:
     old = '[[daemon]]\nname = "web"\ncommand = ["web"]\ncwd = "srv"\n'
     assert qd(old) == 2 and "`cwd`: 'srv' is relative; use an absolute path" in qd.err
     qd(old.replace("srv", "/srv"))
@@ -277,6 +278,19 @@ def test_invalid_spec_accepted_by_older_version_is_still_shown(qd: Qd, agent: Ju
     agent.ledger.specs[-1] = (op, by, old.encode())
     assert qd(old.replace("srv", "/srv"), "--dry-run") == 0
     assert "cwd: srv → /srv" in qd.out
+
+
+@pytest.mark.parametrize("flags", [(), ("--dry-run",)])
+def test_spec_is_refused_while_a_live_host_runs_another_version(
+    qd: Qd, agent: JudgingAgent, flags: tuple[str, ...]
+) -> None:
+    agent.rows[1]["level"] = LEVEL - 1
+    assert qd(SPEC, *flags) == 1
+    assert "alpha.compute.c1 runs another version" in qd.err and "old_build" in qd.err
+    assert agent.asked == []
+
+    agent.rows[1]["state"] = "dead"
+    assert qd(SPEC, *flags) == 0
 
 
 def test_same_spec_again_is_told_to_change_nothing(qd: Qd, agent: JudgingAgent) -> None:
