@@ -14,13 +14,13 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Protocol
 
-from agent.migrations import alert_records, job_steps, peer_addresses, records
+from agent.migrations import alert_records, job_steps, peer_addresses, pinned_hosts, records
 from agent.migrations.rewrite import MALFORMED
 from discovery.error_log import log_and_continue, log_and_ignore
 
 logger = logging.getLogger(__name__)
 
-FOLDER_STEPS: tuple[Callable[[Path], None], ...] = (peer_addresses.add_times,)
+FOLDER_STEPS: tuple[Callable[[Path], None], ...] = (peer_addresses.add_times, pinned_hosts.add_known_hosts)
 """Each step converts its own files with a function of `rewrite`, and does nothing in a folder without them."""
 
 RECORD_STEPS: dict[str, Callable[[dict[str, Any]], None]] = {

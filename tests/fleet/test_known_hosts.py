@@ -104,9 +104,7 @@ def test_hosts_that_are_all_off_are_named(site: Site, laptop: Fleet) -> None:
     assert done.returncode == 3 and "none of a, b responds" in done.stderr and "qd agent" not in done.stderr
 
 
-def test_meshes_that_an_earlier_version_deployed_are_found_by_their_pinned_keys(
-    site: Site, laptop: Fleet
-) -> None:
+def test_meshes_without_stored_hosts_are_found_by_their_pinned_seeds(site: Site, laptop: Fleet) -> None:
     home = Home.open(laptop.home)
     for agent in (site.agents["a"], site.agents["s"]):
         entry = agent.fleet.entry(agent)

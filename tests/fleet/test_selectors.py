@@ -32,12 +32,18 @@ def wait_for_hold(fleet: Fleet, reason: str) -> None:
     )
 
 
+def test_script_cordons_hosts_by_wildcard_on_a_fresh_mesh(fleet: Fleet) -> None:
+    for name in ("web-1", "web-2", "db-1"):
+        fleet.boot(name)
+    wait_until(lambda: [row["state"] for row in fleet.qd_json("nodes")] == ["alive"] * 3)
+    succeed(fleet, "cordon", "node=web-*")
+    wait_until(
+        lambda: {row["name"] for row in fleet.qd_json("nodes") if row["cordoned"]} == {"web-1", "web-2"}
+    )
+
+
 def test_rule_by_tag_notifies_after_its_window_and_silence(fleet: Fleet) -> None:
     fleet.boot("web-1")
-    refused = fleet.qd("cordon", "node=web-*", "--yes")
-    assert refused.returncode == 2
-    assert "selects web-1" in refused.stderr
-    succeed(fleet, "drain", "node=web-*", "--dry-run")
     succeed(fleet, "tag", "web-1", "role=db")
     with AlertReceiver() as receiver:
         rule = f'[[alert]]\nname = "by tag"\nwhen = "daemons tag.role=db,web name=api"\nto = ["{receiver.url}"]\n'

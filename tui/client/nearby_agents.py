@@ -72,11 +72,6 @@ async def attach_nearby(
     return client
 
 
-def hosts_of(home: Home, mesh: str) -> list[KnownHost]:
-    """Returns the hosts of `mesh` that are stored on this machine."""
-    return KnownHosts(home).of(mesh)
-
-
 def pinned_hosts(home: Home) -> list[KnownHost]:
     """Returns the agents of which only an address and a pinned host key are stored, most recent first.
 

@@ -44,12 +44,13 @@ from agent.core.lists.list_spec import ListSpec
 from agent.mesh.network.call_params import chunked
 from discovery.errors import Refused
 from discovery.rpc import Method, Request, Response, StreamMethod, to_wire
+from discovery.time_units import MINUTE_MS
 from tui.client.client import Client
 from tui.model.fleet.incident import Incident, console_events, records, samples_of
 
 FRAME_INTERVAL_S = 1.0
 ROWS_PER_CHUNK = 1_000
-SAMPLE_MS = 60_000
+SAMPLE_MS = MINUTE_MS
 STEPS_MAX = 2_000
 HITS_MAX = 1_000
 DEFAULT_LIMIT = 10_000

@@ -8,11 +8,13 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+from discovery.time_units import MINUTE_MS
+
 logger = logging.getLogger(__name__)
 
-AWAY_MS = 5 * 60_000
+AWAY_MS = 5 * MINUTE_MS
 """After this time without a key press, the user counts as away."""
-SAVE_INTERVAL_MS = 60_000
+SAVE_INTERVAL_MS = MINUTE_MS
 
 
 class LastUsed:

@@ -22,7 +22,7 @@ from agent.process.home import Home, write_private
 from agent.process.system.small_files import make_folder
 from discovery.error_log import log_and_ignore
 from discovery.errors import LocalError
-from discovery.member import Addr
+from discovery.member import Addr, addr_text
 from tui.keys.known_agents import KnownAgents
 
 if TYPE_CHECKING:
@@ -245,6 +245,10 @@ def merge_node_list(
     hosts = list(hosts)
     mesh_hosts = {host.name: host for host in hosts if host.mesh == mesh}
     other_hosts = [host for host in hosts if host.mesh != mesh]
+    if responder.addr is not None:
+        mesh_hosts.pop(
+            addr_text(responder.addr), None
+        )  # a host is stored under its address until it responds
     # If two nodes have the same name, the running one wins.
     running_last = sorted(rows, key=lambda row: row.is_up)
     rows_by_name = {row.name: row for row in running_last if row.is_host}

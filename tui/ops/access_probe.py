@@ -35,6 +35,6 @@ async def probe_access(home: Home, target: Target) -> Fields:
         addrs.append(host_port(str(addr)))
     return {
         "ways_in": msgspec.to_builtins(
-            await reachable_endpoints(access_endpoints(addrs, challenge.get("ssh_port")), BASELINE_TIMEOUT_S)
+            await reachable_endpoints(access_endpoints(addrs, challenge["ssh_port"]), BASELINE_TIMEOUT_S)
         )
     }

@@ -51,9 +51,6 @@ class SpecTarget:
         request = SpecRequest(target=self.target, mesh=self.mesh)
         return await self.client.call(SPEC, request, max(0.05, timeout_s))
 
-    def route(self, response: SpecResponse) -> str | None:
-        return response.get("route") or ("local" if self.target == self.client.id else None)
-
 
 @dataclass(frozen=True)
 class CurrentSpec:
@@ -201,7 +198,7 @@ async def read_current(target: SpecTarget, timeout_s: float) -> CurrentSpec:
         stopped=stopped,
         clock_ahead_ms=wall_ms - (requested_at + half_round_trip_s) * 1000,
         skew_ms=round(wall_ms - (requested_wall_s + half_round_trip_s) * 1000),
-        route=target.route(response),
+        route="local" if target.target == target.client.id else None,
         unread=read_error,
         unconfirmed=unconfirmed if isinstance(unconfirmed, dict) else None,
     )

@@ -79,7 +79,7 @@ async def _fetch_public_key(target: Target) -> bytes:
     """Fetches a node's public key, and verifies it against the node's id, so that a relay can't substitute it."""
     challenge = await target.client.challenge(target.id)
     try:
-        key = bytes.fromhex(challenge.get("key", ""))
+        key = bytes.fromhex(challenge["key"])
     except ValueError:
         key = b""
     if len(key) != 32 or id_text(node_id(key)) != target.id:

@@ -56,7 +56,6 @@ class SpecResponse(TypedDict):
     wall_ms: int
     mesh: str
     name: str
-    route: NotRequired[str]
 
 
 class SpecTextRequest(TypedDict):

@@ -39,7 +39,7 @@ def test_confirm_names_each_host_on_which_an_unknown_change_may_wait(agent: Cann
     assert qd("confirm", "k3f9a2xy") != 0
     assert "no response from 1 node: web-1; pending changes there will be rolled back" in qd.err
     assert "web-2 refused: too many calls (busy); pending changes there will be rolled back" in qd.err
-    assert "web-3 runs an older version" in qd.err and "no such change is awaiting" in qd.err
+    assert "web-3 runs another version" in qd.err and "no such change is awaiting" in qd.err
 
 
 def test_daemons_table_is_trouble_first_and_safe_to_print(agent: CannedAgent, qd: Qd) -> None:

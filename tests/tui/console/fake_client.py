@@ -39,7 +39,7 @@ class FakeClient:
         self.lists: dict[str, Any] = {}
         """Rows of further lists by name, or a function that returns them for a query."""
         self.others: list[dict[str, Any]] = []
-        """Events that only other nodes know. If empty, the agent is of an older version that can't ask for them."""
+        """Events that only other nodes know. If empty, the agent refuses the request for them."""
         self.own_events: list[dict[str, Any]] = []
         """Events that nodes report about themselves, in addition to `events()`."""
         self.logs: dict[str, asyncio.Queue[dict[str, Any] | Exception]] = {}

@@ -87,16 +87,6 @@ def test_silent_nodes_are_named_and_a_failed_answer_keeps_the_rows(monkeypatch: 
     asyncio.run(main())
 
 
-def test_agent_that_does_not_know_the_question_is_to_be_updated() -> None:
-    async def main() -> None:
-        async with console() as here:
-            here.client.failure_rows = Refused("unknown_method", "no method 'failures' here")
-            await here.press("6")
-            await here.shows("runs an older version")
-
-    asyncio.run(main())
-
-
 def test_empty_daemons_and_failures_say_why_and_what_to_press() -> None:
     async def main() -> None:
         async with console() as here:

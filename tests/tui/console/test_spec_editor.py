@@ -138,7 +138,7 @@ def test_text_saved_by_a_failed_editor_is_kept_as_draft_until_dropped(
     monkeypatch.setattr("tui.console.suspend.Suspend.lend", lend)
 
     async def main(printed: str) -> None:
-        async with console(drafts=tmp_path) as here:
+        async with console(size=(200, 24), drafts=tmp_path) as here:
             serve_spec(here)
             await here.press("E")
             await here.shows("Spec of mesh alpha")

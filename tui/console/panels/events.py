@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from agent.views.events import RecentEvents
 from agent.views.spans import Line
+from discovery.time_units import HOUR_MS
 from tui.console.widgets.titled_panel import LinesPanel
 from tui.model.fleet.event_feed import FeedEntry, feed_entries, feed_lines
-
-HOUR_MS = 3_600_000
 
 
 class EventsPanel(LinesPanel):

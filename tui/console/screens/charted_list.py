@@ -12,6 +12,7 @@ from agent.core.formatting import finite_number
 from agent.views.node_row import NodeRow
 from agent.views.polled_rows import PolledRow
 from agent.views.view_spec import PolledView
+from discovery.time_units import DAY_MS
 from tui.console.context import ConsoleContext
 from tui.console.history_poll import HistoryPoll
 from tui.console.panels.charts_row import ChartsRow
@@ -27,7 +28,6 @@ MIN_CHARTS_HEIGHT = 9
 MIN_TABLE_ROWS = 8
 FRAME_ROWS = 7
 """Rows for header, footer, two status lines, and the table's borders and column titles."""
-DAY_MS = 86_400_000
 
 
 class ChartedListView(ListView[T]):

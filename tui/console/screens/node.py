@@ -14,6 +14,7 @@ from agent.views.locator import Locator
 from agent.views.logs import sources_locator
 from agent.views.node_row import NodeRow
 from agent.views.spans import Line, line_text
+from discovery.time_units import HOUR_MS
 from tui.console import action_labels
 from tui.console.context import ConsoleContext
 from tui.console.history_poll import HistoryPoll
@@ -36,7 +37,6 @@ from tui.model.host_page.report import PAGE
 from tui.model.ops.service_ref import ServiceRef
 from tui.model.services.compose_projects import ProjectRow, expand_projects
 
-HOUR_MS = 3_600_000
 SPANS = {
     DEFAULT_SPAN_MS: "hour",
     6 * HOUR_MS: "6 hours",

@@ -17,12 +17,13 @@ from agent.views.column_layout import PlacedColumn, spaced_layout
 from agent.views.glyphs import UNICODE, Glyphs
 from agent.views.spans import Line, line_width
 from agent.views.table import CellContext, Column, Table
+from discovery.time_units import HOUR_MS
 from tui.console.widgets.lines import Sheet, paint
 from tui.model.line_layout import centre
 
 T = TypeVar("T")
 
-HOUR_MS = 3_600_000
+RELAYOUT_MS = HOUR_MS
 """Columns are placed again after this time, because older rows need a date."""
 SAMPLE = 75
 """Rows at each end of the table that decide the column widths, so that scrolling changes no width."""
@@ -121,7 +122,7 @@ class TableView(Sheet, Generic[T], can_focus=False, inherit_bindings=False):
             width = self.cells
         self._drawn_width = width
         self._revision = self.table.revision
-        self._hour = (self.context.wall_ms or 0.0) // HOUR_MS
+        self._hour = (self.context.wall_ms or 0.0) // RELAYOUT_MS
         self.virtual_size = Size(width, self.table.lines + 1)
 
     def repaint(self) -> None:
@@ -148,7 +149,7 @@ class TableView(Sheet, Generic[T], can_focus=False, inherit_bindings=False):
             self.vertical_scrollbar.position = new_value
 
     def _draw_changes(self) -> None:
-        hour = (self.wall_ms() or 0.0) // HOUR_MS
+        hour = (self.wall_ms() or 0.0) // RELAYOUT_MS
         if (self.table.revision, self.cells, hour) != (self._revision, self._drawn_width, self._hour):
             layout_before = (self.placed, self.virtual_size)
             self._update_layout()

@@ -7,7 +7,6 @@ from collections.abc import Mapping, Sequence
 from agent.core import formatting
 from agent.core.lists.checks import (
     COMMAND,
-    DAY_MS,
     CheckHistory,
     HostResult,
     ListedCheck,
@@ -19,6 +18,7 @@ from agent.core.safe_text import elide, pad, width, wrap
 from agent.views.checks import IN_PAUSE, STATES, CheckRow, state_bar, took_text, uptime_text
 from agent.views.glyphs import UNICODE, Glyphs, spark
 from agent.views.spans import Line, Span, line_width
+from discovery.time_units import DAY_MS
 from discovery.wording import span_text
 from tui.model.line_layout import labelled_lines
 from tui.model.page_parts import LABEL_CELLS, fact, titled_sections, without_margin

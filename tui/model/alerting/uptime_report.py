@@ -7,9 +7,10 @@ from datetime import date, timedelta
 
 import msgspec
 
-from agent.core.lists.checks import DAY_MS, RETENTION_DAYS, CheckHistory, Period, uptime_of
+from agent.core.lists.checks import RETENTION_DAYS, CheckHistory, Period, uptime_of
 from agent.views.checks import uptime_text
 from agent.views.spans import Line
+from discovery.time_units import DAY_MS, HOUR_S
 from discovery.wording import counted
 from tui.model.page_parts import fact
 from tui.model.user_input.time_input import utc_date
@@ -129,13 +130,13 @@ def _dates(span: Gap | UptimeReport) -> str:
 def _duration(ms: int) -> str:
     """Returns a duration in two units, such as `2 h 29 min`. One unit is too coarse for a report of downtime."""
     seconds = max(1, round(ms / 1000))
-    if seconds < 3600:
+    if seconds < HOUR_S:
         minutes, seconds = divmod(seconds, 60)
         parts = [(minutes, f"{minutes} min"), (seconds, f"{seconds} s")]
     elif ms < DAY_MS:
         hours, minutes = divmod(round(seconds / 60), 60)
         parts = [(hours, f"{hours} h"), (minutes, f"{minutes} min")]
     else:
-        days, hours = divmod(round(seconds / 3600), 24)
+        days, hours = divmod(round(seconds / HOUR_S), 24)
         parts = [(days, counted(days, "day")), (hours, f"{hours} h")]
     return " ".join(text for amount, text in parts if amount)

@@ -8,11 +8,12 @@ from dataclasses import dataclass
 from agent.views.glyphs import ASCII, UNICODE, Glyphs
 from agent.views.graph import block_rows, braille_rows, mean, resample
 from agent.views.spans import Line
+from discovery.time_units import DAY_S, HOUR_S, MINUTE_S
 from tui.model.charts.meters import SHADES
 
 SCALE_CELLS = 4
 MIN_HEIGHT_WITH_TIME_AXIS = 3
-_TIME_UNITS = (("d", 86_400), ("h", 3600), ("m", 60))
+_TIME_UNITS = (("d", DAY_S), ("h", HOUR_S), ("m", MINUTE_S))
 
 
 @dataclass(frozen=True)

@@ -16,8 +16,9 @@ from agent.views.node_row import NodeRow
 from agent.views.polled_rows import PollResponse
 from agent.views.spans import Line, line_width, merge_spans
 from discovery.text import clean
+from discovery.time_units import HOUR_MS
 
-TIMELINE_MS = 3_600_000
+TIMELINE_MS = HOUR_MS
 REASON_MIN_CELLS = 12
 
 

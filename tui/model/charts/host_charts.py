@@ -10,11 +10,10 @@ from agent.core import formatting
 from agent.views.graph import round_top
 from agent.views.node_row import NodeRow
 from agent.views.spans import Line
+from discovery.time_units import DAY_MS, HOUR_MS
 from tui.model.charts.area_chart import Chart, span_labels
 from tui.model.charts.metric_series import METRICS, Sample, Series, merge, resample
 
-HOUR_MS = 3_600_000
-DAY_MS = 24 * HOUR_MS
 DEFAULT_SPAN_MS = HOUR_MS
 """The default time range. It shrinks to fit a shorter history, unlike the ranges that the user selects."""
 STEPS = 240

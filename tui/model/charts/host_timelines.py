@@ -10,9 +10,10 @@ from agent.core import formatting
 from agent.core.safe_text import elide, pad, width
 from agent.views.glyphs import UNICODE, Glyphs
 from agent.views.spans import Line, justify, merge_spans
+from discovery.time_units import DAY_MS, HOUR_MS, MINUTE_MS
 from tui.model.charts.failure_ring import quiet_mark
 
-SPANS_MS = tuple(minutes * 60_000 for minutes in (10, 60, 6 * 60, 24 * 60, 7 * 24 * 60))
+SPANS_MS = (10 * MINUTE_MS, HOUR_MS, 6 * HOUR_MS, DAY_MS, 7 * DAY_MS)
 SEVERITY = {"dead": 3, "degraded": 2, "hot": 2, "dim": 0}
 """Decides which colour a cell with several occurrences gets. Other roles count as 1."""
 

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from agent.core.formatting import finite_number, list_of
 from agent.views.node_row import STALE_PERIODS, NodeRow
+from discovery.time_units import MINUTE_MS
 
 if TYPE_CHECKING:
     from agent.core.api.history import LoadSeries
@@ -21,7 +22,7 @@ Metric = Literal["cpu", "mem", "net_in_bytes_s", "net_out_bytes_s"]
 METRICS: tuple[Metric, ...] = ("cpu", "mem", "net_in_bytes_s", "net_out_bytes_s")
 LIVE_INTERVAL_MS = 5_000
 """Agents measure their host at this interval."""
-STORED_INTERVAL_MS = 60_000
+STORED_INTERVAL_MS = MINUTE_MS
 LIVE_SAMPLES_MAX = 180
 LIVE_HOSTS_MAX = 32
 

@@ -14,10 +14,10 @@ from agent.core.safe_text import elide
 from agent.views.cells import load_role
 from agent.views.glyphs import Glyphs
 from agent.views.spans import Line
+from discovery.time_units import MINUTE_MS
 
 STEPS = 60
 """Number of cursor positions in a chart. In a one-hour chart, each step is a minute."""
-MINUTE_MS = 60_000
 
 
 class PlotPoint(NamedTuple):

@@ -17,12 +17,13 @@ from agent.core.unanswered import Unanswered
 from agent.views.polled_rows import ROWS_MAX, SILENT_MAX
 from discovery.bounded_dict import BoundedDict
 from discovery.text import clean
+from discovery.time_units import HOUR_MS
 from discovery.wording import counted
 
 logger = logging.getLogger(__name__)
 
 
-WINDOW_MS = 3_600_000
+WINDOW_MS = HOUR_MS
 RECORD_MAX_AGE_MS = 180_000
 """Maximum age of a record at the selected time. Nodes record their load once a minute."""
 WINDOWS_MAX = 8

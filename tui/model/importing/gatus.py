@@ -18,6 +18,7 @@ import msgspec
 from agent.core.ops.probe_result import REDIRECTS_MAX
 from agent.core.quantities import UNIT_MS, duration_text
 from agent.spec.schedule import normalize_schedule
+from discovery.time_units import MINUTE_MS
 from discovery.wording import some_names
 from tui.model.importing.masks import masked_text
 from tui.model.importing.monitor import ALL_STATUSES, Monitor, Source, convert_row, read_each, url_authority
@@ -36,7 +37,7 @@ COMPARISONS = {
 }
 CERTIFICATE_ALERT_MS = 14 * UNIT_MS["d"]
 DEFAULT_TIMEOUT_MS = 10_000
-DEFAULT_INTERVAL_MS = 60_000
+DEFAULT_INTERVAL_MS = MINUTE_MS
 DEFAULT_THRESHOLD = 3
 """Gatus' default for `failure-threshold`."""
 NOT_IMPORTED_NOTE = (
@@ -151,7 +152,7 @@ def _heartbeat(config: _Config, endpoint: _Endpoint) -> Monitor:
     if not period_ms:
         monitor.obstacles.append("it has no `heartbeat.interval`, which a heartbeat check requires")
         return monitor
-    monitor.keys |= {"heartbeat": duration_text(period_ms), "grace": duration_text(min(period_ms, 60_000))}
+    monitor.keys |= {"heartbeat": duration_text(period_ms), "grace": duration_text(min(period_ms, MINUTE_MS))}
     monitor.token = _literal(endpoint.token)
     monitor.notes.append("its job has to request /ping/TOKEN or /ping/TOKEN/fail in place of Gatus' address")
     threshold = _lowest_threshold(config, endpoint)

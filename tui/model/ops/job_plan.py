@@ -12,13 +12,14 @@ from agent.core.formatting import finite_number
 from agent.core.lists.jobs import JobHost, ListedJob, is_busy, stage_text
 from agent.core.lists.nodes import ListedNode
 from discovery.text import clean
+from discovery.time_units import DAY_MS
 from discovery.wording import counted
 
 ENDED_STATES = ("done", "failed", "cancelled")
 """Job states in which no further host starts unless an operator resumes the job."""
 
 SHOWN_BATCHES_MAX = 8
-JOB_MS = 3 * 24 * 3_600_000
+JOB_MS = 3 * DAY_MS
 """Time limit of a job. No host starts later than this after the job was submitted."""
 
 

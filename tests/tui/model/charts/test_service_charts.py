@@ -1,7 +1,8 @@
 """The charts of one service: their span, scale and gaps."""
 
 from agent.core.api.history import ServiceHistory, ServiceHour
-from tui.model.charts.host_charts import HOUR_MS, HostCharts
+from discovery.time_units import HOUR_MS
+from tui.model.charts.host_charts import HostCharts
 from tui.model.charts.service_charts import MAX_SPAN_MS, STEPS, LiveUsage, service_charts
 
 NOW_MS = 500_000 * HOUR_MS

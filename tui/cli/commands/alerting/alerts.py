@@ -186,13 +186,13 @@ async def _send_test(scope: Scope, name: str) -> int:
         response = await client.call(TEST_ALERT, AlertTestRequest(name=name), TEST_TIMEOUT_S)
     failed = response.get("failed")
     errors = dict(failed) if isinstance(failed, dict) else {}
-    skipped = response.get("skipped") or {}
+    skipped = response["skipped"]
     sender = response.get("node")
     if scope.json:
         test_alert = {"id": "test", "name": name, "mesh": client.mesh, "subject": "test", "state": "firing"}
         print_json([ALERTS.complete({**test_alert, "by": sender, "failed": errors, "skipped": skipped})])
     elif not errors:
-        contacts = (", ".join(response.get("sent", ())) or "no contact") if skipped else "all contacts"
+        contacts = (", ".join(response["sent"]) or "no contact") if skipped else "all contacts"
         print_text(f"{name}: test sent to {contacts} by {sender}")
     for contact, reason in skipped.items():
         print_notice(f"{contact}: not tested, because {reason}")

@@ -28,6 +28,7 @@ from agent.views.overview import NAMES_MAX, name_list
 from discovery.error_log import log_and_ignore
 from discovery.errors import LocalError, QuarterdeckError, Refused
 from discovery.rpc import Empty
+from discovery.time_units import HOUR_MS
 from tui.cli.follow import fleet_events
 from tui.client.mesh_requests import request_from_meshes
 from tui.model.fleet.incident import Incident, ServiceLog, reported_logs
@@ -50,7 +51,7 @@ logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-WINDOW_MS = 2 * 3_600_000
+WINDOW_MS = 2 * HOUR_MS
 """Longest period that one request for host metrics may cover."""
 LINES_PER_SERVICE = 2_000
 LINES_MAX = 50_000

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 import click
 
 from discovery.errors import Refused
+from discovery.time_units import DAY_MS, MINUTE_MS
 from tui.cli.common import print_json, print_text, run_async, scoped
 from tui.cli.completion import service_names
 from tui.cli.help_layout import QdCommand
@@ -24,8 +25,6 @@ if TYPE_CHECKING:
     from tui.ops.sender import Target, TargetResolver
 
 DEFAULT_SPAN = "24h"
-MINUTE_MS = 60_000
-DAY_MS = 86_400_000
 JSON_STEPS = 288
 """Maximum number of samples in the output of `--json`. For one day, each sample covers five minutes."""
 SPAN_MIN_MS = 5 * MINUTE_MS

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 import click
 
 from discovery.errors import LocalError
+from discovery.time_units import DAY_MS, HOUR_MS
 from tui.cli.common import is_terminal, must_confirm, print_json, print_text, run_async, scoped
 from tui.cli.help_layout import QdGroup
 from tui.cli.time_options import time_option
@@ -22,8 +23,8 @@ if TYPE_CHECKING:
     from tui.client.incident_file import SignedIncident
     from tui.model.fleet.incident import Incident
 
-SPAN_MAX_MS = 24 * 3_600_000
-DEFAULT_SPAN_MS = 3_600_000
+SPAN_MAX_MS = DAY_MS
+DEFAULT_SPAN_MS = HOUR_MS
 
 
 @click.group(cls=QdGroup, invoke_without_command=True)

@@ -14,6 +14,7 @@ from agent.core.lists.problem import subject_on_node
 from agent.core.lists.processes import LIMIT, LIMIT_MAX, PROCESSES, USAGE, ListedProcess, ListedUsage
 from agent.core.lists.services import SERVICES
 from discovery.errors import Refused
+from discovery.time_units import MINUTE_MS
 from discovery.wording import some_names
 from tui.cli.common import print_text, run_async, scoped
 from tui.cli.help_layout import QdCommand
@@ -29,9 +30,6 @@ from tui.model.ops.service_ref import has_kind
 from tui.ops.scope import Scope, print_notice
 
 logger = logging.getLogger(__name__)
-
-
-MINUTE_MS = 60_000
 
 
 @click.command(cls=QdCommand)

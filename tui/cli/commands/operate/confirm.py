@@ -15,6 +15,7 @@ from agent.core.lists.unconfirmed import UNCONFIRMED, ListedUnconfirmed
 from agent.core.quantities import DEADLINE_MAX_MS, duration_ms, duration_text
 from agent.process.event_log import wall_ms
 from discovery.errors import Refused
+from discovery.time_units import MINUTE_MS
 from discovery.wording import some_names, span_text
 from tui.cli.common import must_confirm, print_json, print_text, run_async, scoped
 from tui.cli.help_layout import QdCommand
@@ -32,7 +33,7 @@ if TYPE_CHECKING:
 
 F = TypeVar("F", bound=Callable[..., Any])
 JSON_KEYS = ("id", "op", "node", "mesh", "what", "by", "left_ms", "result", "reason", "code")
-RECENT_ROLLBACK_MS = 30 * 60_000
+RECENT_ROLLBACK_MS = 30 * MINUTE_MS
 ROLLBACKS_SHOWN = 5
 QUOTED = re.compile(r"""\\.|'[^']*'|"(?:\\.|[^"\\])*\"""", re.DOTALL)
 SHELL_OPERATOR = re.compile(r"&&|[;|<>]+")

@@ -449,7 +449,7 @@ async def _check_agent(home: Home, client: Client, requested_at_s: float) -> lis
             checks.append(_result(str(reported.get("what")), reported.get("ok"), text, node))
         checks += [_result("not checked", None, line, name) for line in Unanswered.read(response).lines()]
         rows = await list_all_nodes(client, client.mesh)
-        checks += await _check_hosts(rows, response.get("hosts") or {})
+        checks += await _check_hosts(rows, response["hosts"])
     except QuarterdeckError as error:
         checks.append(_result("its own checks", None, f"not available: {error}", name))
     if len(home.meshes()) > 1:

@@ -8,15 +8,15 @@ from datetime import date
 
 import pytest
 
-from agent.core.lists.checks import DAY_MS, CheckHistory, ListedCheck, Period
+from agent.core.lists.checks import CheckHistory, ListedCheck, Period
 from agent.core.lists.listing import Listing
 from agent.views.spans import line_text
+from discovery.time_units import DAY_MS, HOUR_MS
 from tui.cli.commands.alerting.check_uptime import DateRange, parse_range, uptime_output
 from tui.exit_codes import Fail
 from tui.model.alerting.uptime_report import start_ms
 from tui.model.user_input.time_input import parse_utc_date
 
-HOUR_MS = 3_600_000
 MARCH = DateRange(date(2026, 3, 1), date(2026, 3, 31))
 
 
