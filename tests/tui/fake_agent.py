@@ -270,6 +270,10 @@ class CannedAgent:
             "name": found["name"],
             "level": found["level"],
             "route": "local" if params["target"] == self.id else "direct",
+            "max_role": "admin",
+            "ssh_port": 22,
+            "key": self.identity.pub.hex(),
+            "updating": False,
         }
 
     async def _op(self, link: Link, params) -> Any:
