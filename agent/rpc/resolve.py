@@ -7,8 +7,6 @@ from collections import Counter
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-import msgspec
-
 from agent.context.node_context import NodeContext
 from agent.core.api.nodes import ResolvedNode
 from agent.mesh.federation.directory_client import running_member
@@ -22,7 +20,6 @@ from discovery.identity import id_text
 from discovery.lifecycle import EVIDENCE_TEXT, Evidence, State
 from discovery.member import Member, Record
 from discovery.swim import Swim
-from discovery.versions import LEVEL
 from discovery.wording import some_names
 
 if TYPE_CHECKING:
@@ -92,13 +89,7 @@ class NodeResolver:
     def _local_node(self, text: str) -> Member | None:
         """Returns the node with the hex id `text` if it runs on this host, even before it has joined; otherwise None."""
         entry = next((entry for entry in self._context.home.running() if entry.id == text), None)
-        if entry is None:
-            return None
-        member = running_member(entry)
-        if entry.build == self._context.build:
-            # The login depends on the node's level, which a run file doesn't state.
-            member.record = msgspec.structs.replace(member.record, level=LEVEL)
-        return member
+        return None if entry is None else running_member(entry)
 
     def resolve(self, text: str) -> ResolvedNode:
         """Resolves a name or id, a unique prefix of either, or a hostname to a node, in that order of precedence.

@@ -13,7 +13,6 @@ from agent.rpc.resolve import NodeNames, NodeResolver
 from discovery.errors import Refused
 from discovery.host_facts import HostFacts
 from discovery.identity import Identity, id_text
-from discovery.levels import PROVEN_LOGINS, supports
 from discovery.lifecycle import Evidence, State
 
 ME = 1
@@ -67,19 +66,16 @@ def test_name_of_departed_node_is_gone_until_reused() -> None:
     assert view.who.resolve("web")["id"] == id_text(3)
 
 
-@pytest.mark.parametrize(("build", "gets_proof"), [("own", True), ("another", False)])
-def test_local_node_that_has_not_joined_gets_a_login_proof_if_it_runs_this_build(
-    build: str, gets_proof: bool
-) -> None:
+def test_local_node_that_has_not_joined_is_found() -> None:
     view = View()
     key = Identity.from_seed(bytes(32))
     pub = base64.b64encode(key.pub).decode()
     view.running.append(
-        RunEntry(1, 0.0, id_text(key.id), pub, "new", "lab", "compute", "127.0.0.1:7420", build)
+        RunEntry(1, 0.0, id_text(key.id), pub, "new", "lab", "compute", "127.0.0.1:7420", "own")
     )
     found = view.who.by_id(id_text(key.id))
     assert found is not None
-    assert supports(found.record, PROVEN_LOGINS) == gets_proof
+    assert found.record.pub == key.pub
 
 
 def test_id_of_unknown_or_departed_node_is_refused() -> None:
