@@ -177,7 +177,6 @@ class DataNode:
             sock,
             host_key=self.identity,
             authorise=self.world.authorise,
-            mesh_keys=lambda: MESH_KEYS,
             methods=Guard(self.id, "station").protect(
                 {
                     **self.data.methods(),
@@ -190,6 +189,7 @@ class DataNode:
             ),
             on_link=self.adopt,
         )
+        self.listener.mesh_keys = lambda: MESH_KEYS
         self.data.start()
 
     async def meshes(self, link: Link, params) -> Any:
