@@ -12,7 +12,7 @@ CODE = """
 import sys
 from pathlib import Path
 import agent.node.command, agent.node.node, agent.process.home.spawn
-unused = {"importlib.metadata", "agent.views", "difflib", "psutil", "statistics"}
+unused = {"importlib.metadata", "agent.views", "difflib", "h11", "psutil", "statistics"}
 unused |= {"agent.programs.supervisor.daemon_process", "agent.exec.remote_command", "agent.programs.adopted_service"}
 unused |= {"agent.checks.check_loop", "agent.checks.reports", "agent.spec.check_rules", "agent.mesh.network.probe"}
 on_request = {"agent.alerts.wiring.alert_methods", "agent.alerts.wiring.contact_methods"}

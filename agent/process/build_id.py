@@ -84,11 +84,11 @@ def is_unchanged() -> bool:
 
 
 def fingerprint() -> str:
-    """Returns the fingerprint of the code on disk: 12 hex digits. Takes a few milliseconds; never raises."""
+    """Returns the fingerprint of the code on disk: 12 hex digits. Reads every source file; never raises."""
     digest = hashlib.sha256()
     for name, path in sources():
         try:
-            with open(path, "rb") as file:  # noqa: PTH123 - five hundred times at each start
+            with open(path, "rb", buffering=0) as file:  # noqa: PTH123 - a thousand times at each start
                 content = file.read()
         except OSError:
             continue

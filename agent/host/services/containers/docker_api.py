@@ -9,15 +9,17 @@ import os
 import re
 from collections.abc import AsyncIterator, Mapping
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from urllib.parse import quote, urlencode
 
 from agent.host.log_query import ALL_LINES
 from agent.host.services.containers.container_state import error_cause
 from agent.host.services.containers.engine_sockets import access_denied_message, status_hint
 from agent.process.host_json import host_json
-from agent.process.http_client import HttpExchange, InvalidRequest, NotHttp, Truncated
 from discovery.errors import Refused, Unreachable
+
+if TYPE_CHECKING:
+    from agent.process.http_client import HttpExchange
 
 CONNECT_TIMEOUT_S = 5.0
 """Timeout for connecting to an engine's socket. The first connection has to wait for Podman's service to start."""
@@ -215,6 +217,9 @@ class DockerApi:
         self, method: str, target: str, extra_headers: Mapping[str, str] = {}, payload: bytes = b""
     ) -> AsyncIterator[tuple[int, HttpExchange]]:
         """Sends a request over a new connection, and yields the status and the exchange, whose body is unread."""
+        # Late: many hosts have no container engine, and h11 is slow to import.
+        from agent.process.http_client import HttpExchange, InvalidRequest, NotHttp, Truncated
+
         exchange = HttpExchange(lambda: reader.read(READ_BYTES), HEAD_MAX_BYTES)
         headers = {**_HEADERS, "Content-Length": str(len(payload)), **extra_headers}
         encoded_headers = [(name, value.encode()) for name, value in headers.items()]
