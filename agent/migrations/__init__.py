@@ -1,7 +1,8 @@
 """Converts the data that earlier releases stored, so that all other code reads only today's formats.
 
 `migrate` converts the files of a folder when it is opened. Signed records can't be rewritten, so `upgrade` converts
-each one in memory when it is decoded.
+each one in memory when it is decoded. The readers of two files call `host_state` and `package_refresh` in the same
+way. `copied_cleanup` runs in the agent, because it needs the mesh's admins.
 
 No marker says that a folder is up to date, because the previous release may write to it again after a rollback. Each
 step recognises old data by its content, and writes only what the previous release can read.
@@ -14,20 +15,20 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Protocol
 
-from agent.migrations import alert_records, job_steps, peer_addresses, pinned_hosts, records
+from agent.migrations import peer_addresses, pinned_hosts, records
 from agent.migrations.rewrite import MALFORMED
 from discovery.error_log import log_and_continue, log_and_ignore
 
 logger = logging.getLogger(__name__)
 
 FOLDER_STEPS: tuple[Callable[[Path], None], ...] = (peer_addresses.add_times, pinned_hosts.add_known_hosts)
-"""Each step converts its own files with a function of `rewrite`, and does nothing in a folder without them."""
+"""Each step converts its own files in one atomic write, and does nothing in a folder without them."""
 
 RECORD_STEPS: dict[str, Callable[[dict[str, Any]], None]] = {
-    "alerts": alert_records.upgrade_alerts,
+    "alerts": records.upgrade_alerts,
     "admin.op": records.pin_meaning,
     "control.result": records.add_exit_status,
-    "job.step": job_steps.add_turn_time,
+    "job.step": records.add_turn_time,
     "node.loads": records.add_coverage_masks,
 }
 """The step for each kind of record. A step changes the decoded body in place, and leaves a current body as it is."""

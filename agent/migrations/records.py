@@ -41,3 +41,30 @@ def add_coverage_masks(body: dict[str, Any]) -> None:
     for series in ("hours", "days"):
         slots = len(body.get(series, b"")) // VALUES_PER_SLOT
         body[f"in_{series}"] = body.get(f"in_{series}", b"").rjust(slots, FULLY_MEASURED)
+
+
+def add_turn_time(body: dict[str, Any]) -> None:
+    """Estimates a host's working time, which 0.3.0 and 0.4.0 didn't report, from the times of the report."""
+    if body.get("turn_ms") is None:
+        body["turn_ms"] = max(0, body["at_ms"] - body["began_ms"])
+
+
+def upgrade_alerts(body: dict[str, Any]) -> None:
+    """Converts the alerts that 0.2.0 and 0.3.0 wrote."""
+    for alert in body.get("alerts") or ():
+        _add_deliveries(alert)
+        _add_cause(alert)
+
+
+def _add_deliveries(alert: dict[str, Any]) -> None:
+    """Up to 0.3.0, a record listed the receivers that still needed a notification (`left`), and its kind (`word`)."""
+    if alert.get("told_ms") is not None and alert.get("notified") is None:
+        waiting = alert.get("left", []) if alert.get("word") == "firing" else []
+        alert.setdefault("notified_except", [*alert.get("covered", []), *waiting])
+
+
+def _add_cause(alert: dict[str, Any]) -> None:
+    """In 0.2.0, only the text said that an alert's host was dead."""
+    is_about_host = alert["row"] == alert.get("node_id")
+    if is_about_host and alert.keys().isdisjoint(("cause", "state")) and " is dead" in alert.get("text", ""):
+        alert["cause"] = "dead"

@@ -1,6 +1,6 @@
-"""Applies a conversion to stored data in one atomic write, so that a killed process leaves the old or the new data.
+"""Converts the facts in a node's journal in one transaction, so that a killed process leaves the old or the new ones.
 
-Missing and damaged data is left alone, because its reader reports it.
+A missing or damaged journal is left alone, because opening it reports the problem.
 """
 
 from __future__ import annotations
@@ -12,7 +12,6 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from agent.process.system.small_files import locked_folder, write_file
 from discovery.error_log import log_and_ignore
 
 logger = logging.getLogger(__name__)
@@ -21,30 +20,8 @@ MALFORMED = (AttributeError, LookupError, TypeError, ValueError)
 """The errors that a conversion raises for data of an unexpected shape."""
 
 
-def rewrite_file(path: Path, convert: Callable[[bytes], bytes]) -> None:
-    """Replaces a file's content with `convert(content)`. Writes and locks nothing if that is the same."""
-    with log_and_ignore(logger, f"migrating {path.name}", *MALFORMED), contextlib.suppress(FileNotFoundError):
-        old = path.read_bytes()
-        if convert(old) == old:
-            return
-        # Several commands can open a configuration folder at once, so the file is read again under a lock.
-        with locked_folder(path.parent):
-            write_file(path, convert(path.read_bytes()), durable=True, shared=True)
-
-
-def rewrite_json(path: Path, convert: Callable[[Any], None]) -> None:
-    """Rewrites a JSON file if `convert` changes the decoded document, which it does in place."""
-
-    def convert_bytes(old: bytes) -> bytes:
-        document = json.loads(old)
-        convert(document)
-        return old if document == json.loads(old) else json.dumps(document).encode()
-
-    rewrite_file(path, convert_bytes)
-
-
 def rewrite_facts(folder: Path, keys: tuple[str, ...], convert: Callable[[dict[str, Any]], None]) -> None:
-    """Rewrites some facts of a node's journal, in one transaction.
+    """Rewrites some facts of a node's journal. Writes nothing if they stay the same.
 
     `convert` gets the decoded values of those `keys` that exist, and changes, adds or deletes entries in place.
     """

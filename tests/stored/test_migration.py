@@ -13,11 +13,12 @@ import pytest
 
 from agent.chain.journal.journal import PEERS, Journal, read_facts
 from agent.migrations import migrate
-from agent.process.home import read_identity
+from agent.process.home import Home, read_identity
 from tests.fleet.harness import Fleet
 from tests.stored.deployed import HOSTS, MESH, open_deployed
 from tests.stored.releases import COMMITS, ROOT, code_of
 from tests.stored.test_released_homes import unpack_home
+from tui.keys.known_hosts import KnownHosts
 
 OLD_PEERS = [["127.0.0.13", 9]]
 """The addresses that web-2 of 0.1.0 has saved."""
@@ -57,6 +58,15 @@ def test_killed_migration_of_a_home_is_completed_by_the_next(tmp_path: Path, ver
 def test_killed_migration_of_a_deployed_host_is_completed_by_the_next(tmp_path: Path, version: str) -> None:
     with open_deployed(version, tmp_path) as mesh:
         assert kill_at_every_call(mesh.homes["web-2"], tmp_path / "copies")
+
+
+def test_killed_migration_of_the_operators_hosts_is_completed_by_the_next(tmp_path: Path) -> None:
+    with open_deployed("0.3.0", tmp_path) as mesh:
+        desk = Home.open(mesh.homes["desk"])
+    desk.mesh_seeds_file(MESH).write_text("127.0.0.11:9\n")
+    kill_at_every_call(desk.root, tmp_path / "copies")
+    hosts = KnownHosts(Home.open(tmp_path / "copies" / "whole")).of(MESH)
+    assert [host.addr for host in hosts] == [("127.0.0.11", 9)]
 
 
 def test_agent_starts_in_every_state_that_a_killed_migration_leaves(tmp_path: Path) -> None:

@@ -7,7 +7,7 @@ import pytest
 
 from agent.alerts.records.alert_record import Alert
 from agent.chain.hlc import Position
-from agent.migrations.alert_records import upgrade_alerts
+from agent.migrations.records import upgrade_alerts
 from discovery.identity import id_text
 from tests.agent.alerts.deliver.test_delivery import BACK, BOTH, after_death
 
