@@ -98,9 +98,9 @@ class _Node:
             sock,
             host_key=other.identity,
             authorise=authorise,
-            mesh_keys=lambda: mesh_keys,
             methods=other.replicas.methods(),
         )
+        other._listener.mesh_keys = lambda: mesh_keys
         self.links[other.identity.id] = await dial(
             addr,
             identity=self.identity,

@@ -391,7 +391,8 @@ from tests.discovery.links.loopback_links import *
 async def main():
     sock = bound()
     print(sock.getsockname()[1], flush=True)
-    await Listener.start(sock, host_key=SERVER, authorise=admit_client, methods=METHODS, mesh_keys=lambda: MESH_KEYS)
+    listener = await Listener.start(sock, host_key=SERVER, authorise=admit_client, methods=METHODS)
+    listener.mesh_keys = lambda: MESH_KEYS
     await asyncio.sleep(60)
 
 asyncio.run(main())
