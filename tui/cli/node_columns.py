@@ -53,8 +53,8 @@ def _build_text(row: NodeRow) -> str:
     return f"{build} STALE" if row.fields.fresh is False else build
 
 
-_RELEASED_HEADINGS = {"since": "FOR>", "addr": "ADDR"}
-_RELEASED_TEXTS: dict[str, Callable[[NodeRow], str]] = {
+_OWN_HEADINGS = {"since": "FOR>", "addr": "ADDR"}
+_OWN_TEXTS: dict[str, Callable[[NodeRow], str]] = {
     "name": lambda row: row.fields.name,
     "mesh": lambda row: row.mesh,
     "state": lambda row: _state_text(row.state, row.word),
@@ -117,14 +117,14 @@ def _main_keys(rows: list[NodeRow], facts: frozenset[str]) -> list[str]:
 
 
 def _heading(key: str) -> str:
-    if key in _RELEASED_HEADINGS:
-        return _RELEASED_HEADINGS[key]
+    if key in _OWN_HEADINGS:
+        return _OWN_HEADINGS[key]
     column = FLEET_BY_KEY[key]
     return f"{column.title}>" if column.right else column.title
 
 
 def _texts(key: str, rows: list[NodeRow]) -> list[str]:
-    if key in _RELEASED_TEXTS:
-        return [_RELEASED_TEXTS[key](row) for row in rows]
+    if key in _OWN_TEXTS:
+        return [_OWN_TEXTS[key](row) for row in rows]
     cell = FLEET_BY_KEY[key].cell
     return [line_text(cell(row, CellContext(row.received), UNLIMITED_CELLS)) for row in rows]
