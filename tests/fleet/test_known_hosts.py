@@ -241,7 +241,6 @@ def test_workstation_says_done_only_of_what_a_host_has(site: Site, laptop: Fleet
     desk.wait("node.joined", node="s")
     assert laptop.qd_json("apply", str(spec))[0]["result"] == "done"
     assert laptop.qd_json("put", str(spec))["node"] == "s"
-    assert "`qd kill desk` stops it" in laptop.qd("doctor").stdout
 
     s.stop()
     wait_until(lambda: "s" not in laptop.rows(desk), "s has left")

@@ -114,7 +114,7 @@ def test_command_prints_the_rows_of_all_nodes_and_says_what_is_missing(toys: Toy
     head, *rows = (line.split() for line in done.stdout.splitlines())
     assert head == ["NODE", "NAME", "STATE", "SIZE", "HIDING", "PLACE"] and len(rows) == 4
     assert ["b", "ball", "whole", "2.0", "KiB", "attic"] in rows
-    assert "a, b: the cellar is locked" in done.stderr and "old runs an older version" in done.stderr
+    assert "a, b: the cellar is locked" in done.stderr and "old runs another version" in done.stderr
     ball, _ = json.loads(toys.qd("toys", "b", "--via", "a", "--json").stdout)
     assert list(ball) == ["node", "name", "state", "size_bytes", "hiding_place", "node_id", "mesh"]
     assert (ball["node"], ball["mesh"]) == ("b", "alpha")

@@ -315,7 +315,7 @@ class CannedAgent:
 
     async def _doctor(self, link: Link, params) -> Any:
         code = {"what": "code", "ok": False, "text": f"runs build {BUILD}, stale: build another is installed"}
-        return {"checks": [code, {"what": "journal", "ok": True, "text": "journal intact"}]}
+        return {"checks": [code, {"what": "journal", "ok": True, "text": "journal intact"}], "hosts": {}}
 
 
 def _as_stream(respond):

@@ -56,14 +56,23 @@ async def attach_agent(
                 return await attach_agent(home, deployed[0], operator_key, print_line)
             _require_joined(home, mesh)
 
-    # Without any local agent, this raises the error that explains how to start one.
-    client = await first_local_agent(
-        home,
-        _with_mesh_first(entries, mesh),
-        operator_key,
-        print_line,
-        lambda: _no_response_text(home, entries, mesh),
-    )
+    try:
+        # Without any local agent, this raises the error that explains how to start one.
+        client = await first_local_agent(
+            home,
+            _with_mesh_first(entries, mesh),
+            operator_key,
+            print_line,
+            lambda: _no_response_text(home, entries, mesh),
+        )
+    except Refused as error:
+        if error.code != "old_build" or mesh not in deployed:
+            raise
+        # `qd deploy` doesn't upgrade the agent of a workstation, which must not block the mesh's hosts.
+        host = await _attach_non_local(home, mesh, operator_key, print_line, relays, on_greeting)
+        if host is None:
+            raise
+        return host
     if client.mesh in deployed:
         client = await _switch_if_cut_off(home, client, operator_key)
     return await _prefer_this_version(home, client, operator_key)

@@ -17,6 +17,7 @@ TOO_OLD = OLDEST_PEER_LEVEL - 1
 
 
 def store_host(home: Home, agent: CannedAgent) -> None:
+    agent.rows[0]["addr"] = agent.addr
     addr = ("127.0.0.1", agent.port)
     KnownHosts(home).add(
         KnownHost(mesh="alpha", name=agent.name, id=agent.id, pub=agent.identity.pub, addr=addr)
@@ -53,6 +54,16 @@ def test_host_that_is_too_old_is_passed_over_for_another(home: Home, qd: Qd) -> 
         store_host(home, current)
         assert [node["name"] for node in qd.json("nodes")] == ["web-2"]
         assert old.logins
+
+
+def test_workstation_that_is_too_old_blocks_nothing_and_only_doctor_names_it(home: Home, qd: Qd) -> None:
+    with CannedAgent(home, "laptop") as laptop, CannedAgent(home, "web-1", listed=False) as host:
+        laptop.level = TOO_OLD
+        store_host(home, host)
+        for mesh_option in ([], ["--mesh", "alpha"]):
+            assert qd("cordon", "web-1", *mesh_option) == 0 and "laptop" not in qd.err
+        assert len(host.ops) == 2
+        assert qd("doctor") == 1 and "laptop: version: runs a version that is too old" in qd.out
 
 
 def test_job_is_refused_during_an_upgrade_but_other_commands_work(agent: CannedAgent, qd: Qd) -> None:

@@ -304,7 +304,7 @@ def test_forecast_warns_when_nobody_is_left_who_can_speak_for_a_mesh(verb: str, 
     done = forecast_for(["beta.gateway.b03c21"], verb)
     assert printed not in done.warnings, "another node stands in"
     assert "another node then publishes its mesh" in done.lines[0][1]
-    rows = [row for row in rows_of_all_meshes() if row["mesh"] != "beta" or row["kind"] == "gateway"]
+    rows = [row if row["kind"] == "gateway" else {**row, "state": "updating"} for row in rows_of_all_meshes()]
     done = forecast_for(["beta.gateway.b03c21"], verb, rows)
     assert printed in done.warnings
     assert "no node publishes its mesh then" in done.lines[0][1]

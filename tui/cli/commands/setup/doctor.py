@@ -27,6 +27,7 @@ from discovery.error_log import log_and_ignore
 from discovery.errors import LocalError, QuarterdeckError, Refused
 from discovery.member import addr_text
 from discovery.rpc import Empty
+from discovery.versions import is_too_old
 from discovery.wording import counted
 from tui.cli.common import is_terminal, print_json, print_text, run_async, scoped, use_colours
 from tui.cli.help_layout import QdCommand
@@ -411,7 +412,9 @@ async def _check_cut_off_hosts(scope: Scope, client: Client) -> list[Check]:
     from tui.client.routes import SSH_ROUTES_MAX, is_agent_reachable_by_ssh
     from tui.keys.known_hosts import KnownHosts
 
-    dead = {row.id for row in await list_all_nodes(client, client.mesh) if row.state == "dead"}
+    rows = await list_all_nodes(client, client.mesh)
+    # The mesh keeps out a host that is too old, and the agent's own checks say so.
+    dead = {row.id for row in rows if row.state == "dead" and not is_too_old(row.data)}
     hosts = [host for host in KnownHosts(scope.home).all() if host.id in dead and host.login and host.addr]
     running = await asyncio.gather(*map(is_agent_reachable_by_ssh, hosts[:SSH_ROUTES_MAX]))
     text = (
@@ -509,7 +512,7 @@ def _check_state_and_version(row: ListedNode) -> list[Check]:
         is_broken = any(cause.code == CauseCode.OTHER for cause in row.causes or ())
         text = f"degraded: {row.reason}; `qd node {name}` shows more"
         checks.append(_result("state", False if is_broken else None, text, name))
-    if row.is_host and runs_other_version(row):
+    if row.is_host and row.is_up and runs_other_version(row):
         text = "runs another version than this qd, which blocks `qd apply` and jobs; finish the upgrade with `qd deploy`"
         checks.append(_result("version", None, text, name))
     return checks

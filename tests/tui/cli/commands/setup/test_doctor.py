@@ -72,6 +72,7 @@ def test_newer_bundled_python_is_offered(monkeypatch: pytest.MonkeyPatch) -> Non
     [
         ({"level": LEVEL - 1}, ["web-1"]),
         ({"level": LEVEL}, []),
+        ({"level": LEVEL - 1, "state": "dead"}, []),
         ({"level": LEVEL - 1, "workstation": True}, []),
     ],
 )
