@@ -22,7 +22,7 @@ from agent.checks.reports import HostView, Probed
 from agent.core.api.checks import CHECK_UPDATE
 from agent.core.api.specs import READS_SPEC
 from agent.node.methods import method_table
-from discovery import versions, wire
+from discovery import wire
 from discovery.errors import Refused
 from discovery.identity import id_text
 from discovery.links import Login
@@ -47,7 +47,7 @@ class PlayedHosts:
         network.connections.link_to = network.connections._queued_link = self._refuse
         for member in mesh.members:
             member.figures = {"patches": PatchCounts(20, 5, False), "fullest_disk": 600, "fullest_mount": "/"}
-            signed = member.says(level=versions.LEVEL, host=member.key.pub[:8])
+            signed = member.says(host=member.key.pub[:8])
             mesh.swim.view.merge_record(signed, None, None, rebroadcast=False)
             mesh.hear(member, wire.Load(member.key.id, 1, time.monotonic_ns(), member.vitals))
 

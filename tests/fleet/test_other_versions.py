@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import subprocess
 import sys
 from pathlib import Path
@@ -58,6 +59,12 @@ def run_too_old(host: Machine) -> None:
     restart_with(host, [sys.executable, "-c", TOO_OLD_AGENT], host.env)
 
 
+def start_too_old(host: Machine, *flags: str) -> None:
+    agent = host.agent(host.name, *flags)
+    agent.argv[:1] = [sys.executable, "-c", TOO_OLD_AGENT]
+    agent.start()
+
+
 def upgrade(host: Machine) -> None:
     restart_with(host, [sys.executable, "-m", "agent.cli"], host.env)
 
@@ -94,14 +101,24 @@ def test_member_that_returns_too_old_is_dead_and_named_until_its_upgrade(
 
 def test_new_agent_that_is_too_old_is_named_also_by_a_host_that_it_never_reached(site: Site) -> None:
     seed, other = site.deploy("web-1", "web-2")
-    agent = site.enrol("web-3").agent("web-3", "--join", address(seed.own))
-    agent.argv[: agent.argv.index("--home")] = [sys.executable, "-c", TOO_OLD_AGENT]
-    agent.start()
+    start_too_old(site.enrol("web-3"), "--join", address(seed.own))
 
     wait_until(
         lambda: "web-3 runs a version that is too old" in doctor(site, other), "the doctor names web-3"
     )
     assert members(seed.own) == members(other.own) == {"web-1", "web-2"}
+
+
+def test_new_host_that_only_0_7_0_admits_is_dead_for_this_version(site: Site, previous_code: Path) -> None:
+    current, previous = site.deploy("web-1", "web-2")
+    run_previous(previous, previous_code)
+    start_too_old(site.enrol("web-3"), "--join", address(previous.own), "--back-within", "10s")
+
+    def states() -> dict[str, str]:
+        rows = json.loads(site.desk.ok("nodes", "--all", "--json", "--via", address(current.own)))
+        return {row["name"]: row["state"] for row in rows}
+
+    wait_until(lambda: states().get("web-3") == "dead", states)
 
 
 def test_key_rotation_reaches_0_7_0_until_a_revocation_and_then_waits_for_the_upgrade(

@@ -105,7 +105,7 @@ class Inventory:
         self._seen_hosts = BoundedDict[int, None]()
         self._changed_members = swim.watch_changes()
         self._expected: set[int] = set()
-        """Nodes that were running when this agent last ran, and haven't been seen since it started."""
+        """Nodes that this agent's last run or another member saw running, and that must appear or be marked as away."""
         self._settled_at = time.monotonic() + SETTLE_S
         self._started = False
         self._timer: asyncio.TimerHandle | None = None
@@ -522,13 +522,18 @@ class Inventory:
         stored = self._entries.get(entry.id)
         if entry.id == self._context.id or (gone and is_expected_away(entry, self._ended.get(entry.id))):
             return
-        if gone is None and versions.is_too_old(entry.record):
-            return  # This node can't monitor that agent, so its host must stay listed as away.
+        # An agent that is too old counts as away here, even if the other member sees it running.
+        is_kept_out = gone is None and versions.is_too_old(entry.record)
+        if is_kept_out and stored is not None and stored.known.gone is not None:
+            return
         if stored is not None and not is_outdated(stored.stamp, entry.stamp):
             return
         merged = merge_entries(stored, entry) if stored is not None else entry
         if merged.card is not None and card_age_ms is not None and merged.known.gone is None:
             self._machines[entry.id] = merged.card.machine, time.monotonic() - card_age_ms / 1000
             self.changed_machines.add(entry.id)
-        self._expected.discard(entry.id)
+        if is_kept_out:
+            self._expected.add(entry.id)
+        else:
+            self._expected.discard(entry.id)
         self._store(merged)

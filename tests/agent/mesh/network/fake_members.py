@@ -27,6 +27,7 @@ from discovery.identity import Identity
 from discovery.lifecycle import State
 from discovery.member import Addr, Record, SignedRecord, Vitals, seal_record
 from discovery.swim.effects import Connect, PushPull, Send, SendOverLink, Sentinels, SshHello
+from discovery.versions import LEVEL
 
 MESH = "crowd"
 ROUND_TRIP_S = 0.001
@@ -52,6 +53,7 @@ class FakeMember:
             addrs=[self.addr],
             fresh=True,
             holds=False,
+            level=LEVEL,
         )
 
     def says(self, **changes: Any) -> SignedRecord:
