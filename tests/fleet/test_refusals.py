@@ -21,6 +21,7 @@ from discovery.member import Record
 from discovery.seal import Keyring, Opener, Sealer
 from discovery.swim import Swim, SwimConfig
 from discovery.udp_mux import UdpMux, bind_pair
+from discovery.versions import LEVEL
 from tests.fleet import preloaded
 from tests.fleet.harness import BIN, Fleet
 from tests.needs import small_disk
@@ -178,6 +179,7 @@ def test_terminal_sequences_in_member_fields_are_removed(fleet: Fleet) -> None:
         record = Record(
             pub=key.pub, mesh="alpha", name="hostile", kind="compute", incarnation=1, version=1, state=State.DEGRADED,
             addrs=[("127.0.0.1", tcp.getsockname()[1])], build="\x1b[5m", tags={evil: evil}, reason=evil,
+            level=LEVEL,
         )  # fmt: skip
         swim = Swim(
             record=record, sign=key.sign, verify=verify, config=SwimConfig.lan(), rng=random.Random(3), now=time.monotonic()

@@ -219,6 +219,8 @@ def test_every_method_lets_in_whom_it_is_for_and_nobody_else(tmp_path: Path) -> 
         await life
         for stored in (Path(__file__).parents[2] / "stored").glob("*/surface.json"):
             for name, was in json.loads(stored.read_text())["methods"].items():
+                if name not in methods:
+                    continue  # tests/stored checks which methods may be removed
                 handler = methods[name]
                 streams = callable(handler) and inspect.isasyncgenfunction(
                     inspect.unwrap(handler, stop=inspect.isasyncgenfunction)
