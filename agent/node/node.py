@@ -77,7 +77,8 @@ class Node:
                 lambda number: self.shutdown.request_stop("signal", number.name)
             )
             manager.ready()
-            if not machine().is_simulated:
+            is_short_lived = machine().is_simulated or self._settings.kind == "console"
+            if not is_short_lived:
                 resources.tasks.of("upkeep").spawn(
                     _protect_late_imports(resources.context.folder.path / "code")
                 )

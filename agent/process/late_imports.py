@@ -30,6 +30,7 @@ def protect_late_imports(folder: Path) -> None:
     if current_link() is not None or Path(sys.prefix).is_relative_to(container_paths.CODE):
         return  # an upgrade doesn't change these files while the agent runs
     try:
+        folder.mkdir(mode=0o700)  # fails if anything is left, so that no foreign file is imported
         _copy_unloaded_modules(folder)
     except OSError as error:
         logger.debug("copying the modules for late imports failed: %s", error.strerror)
