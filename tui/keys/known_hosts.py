@@ -257,9 +257,7 @@ def merge_node_list(
         # Move the responder to the front, so that the next command tries it first.
         stored = mesh_hosts.pop(responder.name, responder)
         first = replace(stored, id=responder.id, pub=responder.pub, through_ssh=responder.through_ssh)
-        # The responder may also be stored under its address, from when its name was unknown.
-        others = {name: host for name, host in mesh_hosts.items() if host.id != responder.id or host.login}
-        mesh_hosts = {responder.name: first} | others
+        mesh_hosts = {responder.name: first} | mesh_hosts
     for name, row in rows_by_name.items():
         mesh_hosts[name] = update_from_row(
             mesh_hosts.get(name) or KnownHost(mesh=mesh, name=name, id=""), row

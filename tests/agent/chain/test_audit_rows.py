@@ -35,6 +35,7 @@ from discovery import sshsig
 from discovery.errors import LocalError
 from discovery.identity import Identity, id_text
 from discovery.rpc import Method
+from discovery.versions import LEVEL
 from docs.json_keys import keys_of
 from tests.agent.chain.chain_records import (
     GENESIS,
@@ -354,7 +355,7 @@ class Answering:
         self.fold = AdminFold(GENESIS)
         self.fold.advance()
         self.ops: list[bytes] = []
-        self.hello = {"level": 3}
+        self.hello = {"level": LEVEL}
 
     async def __aenter__(self) -> Answering:
         return self
@@ -368,6 +369,8 @@ class Answering:
             return {
                 "operators": operator_rows(state, {key: self.fold.last_position(key) for key in state.roster})
             }
+        if method.name == "specs":
+            return {"specs": []}
         assert method.name == "audit" and params is not None
         keep = params["bytes"]
         found = [
@@ -375,6 +378,10 @@ class Answering:
         ]
         at, more = params["offset"], params["offset"] + 5 < len(found)
         return {"rows": found[at : at + 5], "next": at + 5 if more else None}
+
+    async def parts(self, *request: object) -> list[dict[str, Any]]:
+        """Returns an empty list, because the mesh has no contacts or secrets."""
+        return [{"rows": []}]
 
     audit = Client.audit
     fetch = Client.fetch
