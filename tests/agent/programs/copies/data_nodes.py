@@ -33,6 +33,7 @@ from discovery.identity import Identity, id_text, node_id, raw_ed25519
 from discovery.lifecycle import State
 from discovery.links import Link, Listener, Login, dial
 from discovery.member import Addr
+from discovery.versions import LEVEL
 from tests.discovery.links.loopback_links import MESH_KEYS, bound
 from tests.waiting import async_wait_until
 
@@ -214,12 +215,30 @@ class DataNode:
         yield {"rows": [{"id": id_text(self.id), "name": self.name, "kind": "broker", "state": "alive"}]}
 
     async def hello(self, link: Link, params) -> Any:
-        return {"id": id_text(self.id), "name": self.name, "mesh": MESH, "kind": "broker", "state": "alive"}
+        return {
+            "id": id_text(self.id),
+            "name": self.name,
+            "mesh": MESH,
+            "kind": "broker",
+            "state": "alive",
+            "level": LEVEL,
+        }
 
     async def challenge(self, link: Link, params) -> Any:
         nonce = os.urandom(16).hex()
         self.nonces.add(nonce)
-        return {"nonce": nonce, "wall_ms": self.wall_ms, "mesh": MESH, "name": self.name, "route": "local"}
+        return {
+            "nonce": nonce,
+            "wall_ms": self.wall_ms,
+            "mesh": MESH,
+            "name": self.name,
+            "route": "local",
+            "level": LEVEL,
+            "max_role": "admin",
+            "ssh_port": 22,
+            "key": self.identity.pub.hex(),
+            "updating": False,
+        }
 
     def take_nonce(self, nonce: str) -> bool:
         known = nonce in self.nonces
