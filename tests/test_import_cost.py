@@ -52,8 +52,8 @@ def test_version_and_help_load_no_library_but_click() -> None:
 
 
 @pytest.mark.slow
-def test_connecting_to_an_agent_does_not_load_psutil() -> None:
-    code = "import sys, tui.client.attach; assert 'psutil' not in sys.modules"
+def test_connecting_to_an_agent_loads_neither_psutil_nor_x509() -> None:
+    code = "import sys, tui.client.attach; assert not {'psutil', 'cryptography.x509'} & set(sys.modules)"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60)
     assert done.returncode == 0, done.stderr
 

@@ -123,8 +123,7 @@ def run(settings: Settings, home: Home) -> int:
 
     if settings.machine is not None:
         settings = _replace_machine(settings.machine, settings, home)
-    gc.collect()  # frozen garbage would never be freed
-    gc.freeze()
+    gc.freeze()  # without a collection, which would take a tenth of the start and free a few hundred objects
     gc.set_threshold(*GC_THRESHOLDS)  # `qd agent` starts with the higher threshold of a short command
     gc.enable()
     heap.avoid_huge_pages()

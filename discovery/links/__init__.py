@@ -3,6 +3,7 @@
 Both sides prove their keys, and both can open calls, streams and tunnels.
 """
 
+import discovery.links.asyncssh_import  # noqa: F401  (before anything that imports asyncssh)
 from discovery.links.dialer import TOUCH_NOTICE_AFTER_S, dial, paused_timeout, wait_for_touch
 from discovery.links.limits import Limits, Login
 from discovery.links.link import Handler, Link

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import discovery.links  # noqa: F401  # isort: skip  (imports asyncssh through asyncssh_import)
+
 import shlex
 import stat
 import sys

@@ -7,6 +7,8 @@ process, and an ssh-agent's private keys never enter it.
 
 from __future__ import annotations
 
+import discovery.links  # noqa: F401  # isort: skip  (imports asyncssh through asyncssh_import)
+
 import asyncio
 import contextlib
 import logging
