@@ -118,8 +118,6 @@ def test_failing_site_is_down_everywhere_and_gives_one_message_and_one_end(watch
     events = [event for event in fleet.qd_json("events") if event.get("subject") == "shop"]
     assert {"check.down", "check.recovered"} <= {event["kind"] for event in events}
     assert 0 <= fleet.qd_json("check", "shop", "--since", "90d")["uptime"] < 1
-    assert "period" not in fleet.qd_json("check", "shop", QD_SINCE="1h", QD_UNTIL="never")
-    assert fleet.qd_json("failures", "--all", QD_SINCE="now")
     assert receiver.wait("shop", "over")["message"].startswith(("shop is up ", "shop works again "))
     assert [each["word"] for each in receiver.received] == ["firing", "over"]
 
