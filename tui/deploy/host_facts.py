@@ -8,7 +8,6 @@ from __future__ import annotations
 import itertools
 import json
 import pwd
-import re
 import zlib
 from pathlib import Path
 from typing import TypedDict, cast
@@ -150,11 +149,6 @@ class Installed(TypedDict):
 def version_number(version: str) -> str:
     """Returns the release number in a version folder's name: `1.2.0` for `1.2.0-1a2b3c4d`."""
     return version.rpartition("-")[0]
-
-
-def release_of(version: str) -> tuple[int, ...]:
-    """Returns the release number in a version folder's name for comparisons: `(0, 5, 0)` for `0.5.0-1a2b3c4d`."""
-    return tuple(int(part) for part in re.findall(r"\d+", version_number(version)))
 
 
 def valid_record(found: object) -> Record | None:
