@@ -142,8 +142,8 @@ class Site:
 
     def copy(self, machine: Machine, name: str = "copy") -> Machine:
         """Returns another machine with a copy of this machine's folder."""
-        # A running agent deletes its temporary files at any time.
-        left_out = shutil.ignore_patterns("run", ".*", "*-journal", "*.tmp")
+        # A running agent deletes its temporary files and replaces its copy of the code at any time.
+        left_out = shutil.ignore_patterns("run", "code", ".*", "*-journal", "*.tmp")
         shutil.copytree(machine.home, self.folder / name, ignore=left_out)
         return self.machine(name)
 
