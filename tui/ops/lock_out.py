@@ -249,7 +249,7 @@ class LockOutSession:
         """Makes `hosts` expel all other nodes, and admit none until the mesh key is replaced. Returns the op id."""
         result = await self._send("lock_out", {"hosts": sorted(hosts), "stolen": sorted(stolen)})
         _require_done(result, "locking out")
-        return result["op_id"]
+        return str(result["op_id"])
 
     async def replace_mesh_key(self, hosts: Collection[str], stolen: Collection[str]) -> set[str]:
         """Locks out all nodes except `hosts`, and gives those hosts a new mesh key.
