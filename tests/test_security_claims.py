@@ -159,7 +159,7 @@ CANNOT: dict[str, dict[str, list[str]]] = {
         "Send commands to other hosts, unless an operator's key is stored on the host": [
             ONLY_OPERATORS_SIGN,
             "stored/test_copied_keys.py::test_upgrade_disables_the_copied_keys_and_keeps_all_others",
-            "stored/test_copied_keys.py::test_invitations_work_across_versions_and_copy_no_key",
+            "stored/test_copied_keys.py::test_invitations_work_during_an_upgrade_and_copy_no_key",
         ],
         "Become an operator of a new host that [joins through the compromised host](access.md#invitations)": [
             OPERATOR_KEYS + "test_join_refuses_an_inviter_whose_genesis_has_an_extra_key"

@@ -61,7 +61,8 @@ class HttpExchange:
     ) -> bytes:
         """Returns the bytes to send. `headers` must have `Host`, and `Content-Length` if there is a body."""
         try:
-            head = h11.Request(method=method, target=target.encode(), headers=list(headers))
+            encoded = [(name.encode(), value) for name, value in headers]
+            head = h11.Request(method=method, target=target.encode(), headers=encoded)
             return self._parser.send(head) + self._parser.send(h11.Data(data=body))
         except h11.LocalProtocolError:
             raise InvalidRequest from None
@@ -95,7 +96,7 @@ class HttpExchange:
         if self.header("transfer-encoding").lower() == b"chunked":
             framing.append(b"Transfer-Encoding: chunked\r\n")
         self._parser.receive_data(
-            b"HTTP/1.1 %d\r\n%b\r\n%b" % (self._status, b"".join(framing), self._unread)
+            b"HTTP/1.1 %d\r\n%b\r\n%b" % (self._status, b"".join(framing), bytes(self._unread))
         )
         try:
             self._parser.next_event()

@@ -13,7 +13,6 @@ import pytest
 pytestmark = pytest.mark.main_path
 
 PARAMETERS = {
-    "engine_runtime:MeshOsRuntime.start": ["config", "dispatcher"],
     "engine_runtime:EngineRuntime.register_daemon": ["self", "daemon"],
     "engine_runtime:EngineRuntime.probe_counts": ["self"],
     "loop:MeshLoop.probe_counts": ["self"],
