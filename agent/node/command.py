@@ -25,7 +25,7 @@ from agent.process.masking import mask_message
 from agent.process.startup_interrupt import GC_THRESHOLDS
 from agent.process.system.folder_owner import AGENT_USER, agent_owner_of
 from discovery.error_log import log_and_ignore
-from discovery.errors import LocalError, QuarterdeckError, Refused
+from discovery.errors import LocalError, QuarterdeckError
 from discovery.text import error_text
 
 logger = logging.getLogger(__name__)
@@ -72,8 +72,7 @@ def start(flags: Mapping[str, Any], *, self_check: bool = False, on_command_line
         status = check_self(settings, home) if self_check else run(settings, home)
     except QuarterdeckError as error:
         print(f"qd: {error_text(error)}", file=sys.stderr)
-        is_old_mesh = isinstance(error, Refused) and error.code == "old_build"
-        status = FAILED if is_old_mesh else USAGE_ERROR
+        status = USAGE_ERROR
         may_change_host = not self_check and not flags.get("read_only")
         if home is not None and may_change_host:
             _undo_overdue(home)

@@ -62,7 +62,7 @@ class Node:
         """Runs the node until a stop is requested, and returns the exit status.
 
         After an internal error the status is nonzero, so that systemd restarts the agent. Raises LocalError, after
-        releasing all resources, if the node can't start, and Refused if it may not join its mesh.
+        releasing all resources, if the node can't start.
         """
         manager = ServiceManager()
         async with ComponentStack() as stack:

@@ -179,7 +179,7 @@ def named_slot(home: Home, mesh: str, name: str, kind: str | None, default_kind:
                 raise LocalError(f"{name} is a {folder}, not a {kind}; leave out --kind")
             return NodeSlot(mesh, folder, folder, None)
     kind = kind or LastOptions.read(home.node_dir(mesh, name)).kind
-    if kind is None:  # an earlier version started it
+    if kind is None:  # no options are stored
         kind = next((entry.kind for _, entry in home.run_entries(mesh) if entry.name == name), default_kind)
     return NodeSlot(mesh, kind, check_node_name(name), name)
 
