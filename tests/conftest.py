@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import gc
+import importlib
 import os
 import random
 import signal
@@ -22,6 +23,10 @@ from tests.run_once import RunOnce
 from tests.scheduling import MixedScheduling, sort_longest_first
 
 virtual_clock.install()  # before any test imports the product
+
+# These imports run `ldconfig`, and a test on the virtual clock may not start a process.
+importlib.import_module("discovery.links.asyncssh_import")
+importlib.import_module("ifaddr")
 
 REAL_TIME_FOLDERS = ("tests/fleet/", "tests/hosts/", "tests/stored/")
 

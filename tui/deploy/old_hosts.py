@@ -33,5 +33,5 @@ def require_all_old_hosts(plans: Sequence[PlannedHost], survey: MeshSurvey) -> N
         "old_build",
         f"deploy: the version on {some_names(sorted(host.name for host in left_out))} is too old to run beside this one, "
         f"so nothing was changed; upgrade all hosts together with `qd deploy {' '.join(logins)}`. First stop any agent "
-        "that `qd deploy` didn't install, and upgrade it by hand afterwards",
+        "that `qd deploy` didn't install, and upgrade it manually afterwards",
     )
