@@ -19,17 +19,22 @@ from agent.process.version_folder import current_link
 logger = logging.getLogger(__name__)
 
 AGENT_PACKAGES = ("agent", "discovery")
+FREE_MIN_BYTES = 256 * 2**20
+"""Free space below which no copy is made. The copy takes about 9 MB, and must not crowd out the journal."""
 
 
 def protect_late_imports(folder: Path) -> None:
     """Replaces `folder` with a copy of the modules that aren't loaded, and makes later imports prefer it. Blocks.
 
-    If the disk is full or the code has already changed, the agent keeps importing from the installed files.
+    If the disk is nearly full or the code has already changed, the agent keeps importing from the installed files.
     """
     shutil.rmtree(folder, ignore_errors=True)
     if current_link() is not None or Path(sys.prefix).is_relative_to(container_paths.CODE):
         return  # an upgrade doesn't change these files while the agent runs
     try:
+        if shutil.disk_usage(folder.parent).free < FREE_MIN_BYTES:
+            logger.debug("the disk has too little room for a copy of the modules")
+            return
         folder.mkdir(mode=0o700)  # fails if anything is left, so that no foreign file is imported
         _copy_unloaded_modules(folder)
     except OSError as error:
