@@ -120,8 +120,8 @@ def test_node_key_cannot_log_in_without_the_mesh_key(mesh: Fleet) -> None:
             assert refused.value.code == "login"
 
     asyncio.run(run())
-    mesh.agents["observe"].wait("login.refused", reason="wrong_mesh_key")
-    assert not mesh.agents["observe"].of("login.refused", reason="no_mesh_key")
+    for reason in ("no_mesh_key", "wrong_mesh_key"):
+        mesh.agents["observe"].wait("login.refused", reason=reason)
 
 
 def test_mesh_key_cannot_log_in_as_a_node(mesh: Fleet) -> None:

@@ -68,7 +68,7 @@ def replace_code(code: Path, agent: Agent) -> None:
     shutil.rmtree(old)
 
 
-def use_started_modules(fleet: Fleet, agent: Agent, folder: Path) -> None:
+def use_started_modules(fleet: Fleet, agent: Agent, code: Path, folder: Path) -> None:
     """Has an agent start a reader, a daemon class and, if ssh is installed, the process behind a login."""
     folder.mkdir()
     install_daemon(folder)
@@ -80,7 +80,7 @@ def use_started_modules(fleet: Fleet, agent: Agent, folder: Path) -> None:
     spec.write_text(
         f'[[daemon]]\nname = "counter"\nentry_point = "counter"\nenv = {{ PYTHONPATH = "{folder}" }}\n'
     )
-    assert fleet.qd("apply", str(spec), "--yes").returncode == 0
+    assert run_released_qd(code, fleet, "apply", str(spec), "--yes").returncode == 0
     wait_until(lambda: [row["state"] for row in fleet.qd_json("daemons")] == ["running"], "the class runs")
 
     if find("ssh"):
@@ -174,7 +174,7 @@ def test_agent_whose_files_were_replaced_works_on_and_can_be_updated(
     replace_code(code, agent)
 
     assert fleet.qd("run", "n1", "--", "echo", "before").stdout == "n1:\n  before\n"
-    use_started_modules(fleet, agent, tmp_path / "work")
+    use_started_modules(fleet, agent, released, tmp_path / "work")
     assert fleet.qd("update", "n1").returncode == 0
     wait_until(lambda: fleet.rows(agent)["n1"]["build"] != build, "it runs the new build")
     assert fleet.qd("run", "n1", "--", "echo", "after").stdout == "n1:\n  after\n"

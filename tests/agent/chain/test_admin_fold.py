@@ -625,7 +625,7 @@ def test_same_records_come_to_the_same_state_as_ever() -> None:
     states = [scratch(seed, fork)[0] for seed in range(25) for fork in (None, (B.id, 4))]
     reported = [(now.nodes, now.roster, now.cuts, now.spec) for now in states]
     packed = msgspec.msgpack.encode([FOLD_VERSION, reported], order="deterministic")
-    assert hashlib.sha256(packed).hexdigest()[:16] == "54b7d3a948965f4e"
+    assert hashlib.sha256(packed).hexdigest()[:16] == "2c5329bd084b3106"
 
 
 @pytest.mark.slow

@@ -22,12 +22,12 @@ MESH_KEYS = (b"mesh key",)
 
 
 def admit_client(key_line: str, username: str, addr: Addr) -> Login | None:
-    """Lets CLIENT in, and nobody else. A plain SSH client can't prove the mesh key, so it logs in as `backbone`."""
+    """Lets CLIENT in, and nobody else. A plain SSH client can't prove the mesh key, so it needs another username."""
     if key_line != CLIENT.pub_openssh():
         return None
     pub = raw_ed25519(base64.b64decode(key_line.split()[1]))
     assert pub is not None
-    kind = "backbone" if username == "backbone" else "member"
+    kind = "backbone" if username in ("backbone", "operator") else "member"
     return Login(kind, node_id(pub), pub, f"as {username}", None, key_line)
 
 

@@ -57,7 +57,7 @@ def ssh(port: int, key: Path, *args: str) -> list[str]:
         "LogLevel": "ERROR",
     }
     flags = [part for name, value in options.items() for part in ("-o", f"{name}={value}")]
-    return ["ssh", "-F", "none", "-p", str(port), *flags, *args, "member@127.0.0.1"]
+    return ["ssh", "-F", "none", "-p", str(port), *flags, *args, "backbone@127.0.0.1"]
 
 
 async def run_program(*command: str, timeout_s: float = 60) -> tuple[int, str]:

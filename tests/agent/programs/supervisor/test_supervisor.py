@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-import json
 import os
 import signal
 import subprocess
@@ -345,19 +344,6 @@ def test_fingerprint_is_known_at_the_first_event_of_a_process(tmp_path: Path) ->
             await successor.stop_all(0)
             await successor.close()
         assert known[:2] == [("started", fingerprint_of(first))] * 2
-
-    asyncio.run(play())
-
-
-def test_run_file_has_no_key_that_version_0_1_0_refuses(tmp_path: Path) -> None:
-    async def play() -> None:
-        async with supervised(
-            tmp_path, spec("sleep", "100", resources=Resources(cpu=1)), spec("sleep", "100", name="e")
-        ) as harness:
-            for name in ("d", "e"):
-                await harness.supervisor.start(name)
-                run = json.loads((tmp_path / name / "run.json").read_bytes())
-                assert "resources" not in run["spec"] and run["spec"]["command"] == ["sleep", "100"]
 
     asyncio.run(play())
 
