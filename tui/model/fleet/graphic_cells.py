@@ -149,7 +149,7 @@ def _services(failing_services: FailingServices, row: NodeRow, context: CellCont
 
 def _build(row: NodeRow, context: CellContext, cells: int) -> Line:
     if runs_other_version(row.fields):
-        return [(elide("other version", cells, context.glyphs.ellipsis), "warn")]
+        return [(elide("other build", cells, context.glyphs.ellipsis), "warn")]
     return [(elide(row.fields.build or formatting.UNKNOWN, cells, context.glyphs.ellipsis), "soft")]
 
 
