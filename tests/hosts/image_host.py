@@ -13,6 +13,7 @@ from tests.hosts.downloads import ROOT, run
 from tests.hosts.engines import DOCKER_SETTINGS, FILES, PODMAN_STORAGE
 from tests.hosts.nspawn_hosts import HostNetwork, NspawnHost
 from tests.manual import example, page_with
+from tests.stored.releases import code_of
 
 GUIDE = page_with("docker save localhost/quarterdeck")
 STORAGE = {"docker": "var/lib/docker", "podman": "var/lib/containers"}
@@ -35,12 +36,16 @@ class ImageHost:
         self.engine = engine
         self.name = host.name
 
-    def build(self) -> None:
-        """Runs the commands of `make image` on the host, which has no make."""
-        sources = run("git", "ls-files", "--cached", "--others", "--exclude-standard", cwd=ROOT).splitlines()
+    def build(self, release: str | None = None) -> None:
+        """Runs the commands of `make image` on the host, which has no make. Builds this checkout, or a released version."""
         checkout = self.host.root / "srv/checkout"
-        checkout.mkdir(exist_ok=True)
-        run("cp", "--parents", *sources, checkout, cwd=ROOT)
+        shutil.rmtree(checkout, ignore_errors=True)
+        checkout.mkdir()
+        if release is None:
+            sources = run("git", "ls-files", "--cached", "--others", "--exclude-standard", cwd=ROOT)
+            run("cp", "--parents", *sources.splitlines(), checkout, cwd=ROOT)
+        else:
+            code_of(release, checkout, ".")
         variables = (f"ENGINE={self.engine}", "BASE=localhost/base", "BUILD_FLAGS=--network=host")
         commands = run("make", "--dry-run", "--no-print-directory", "image", *variables, cwd=ROOT)
         self.host.output(f"cd /srv/checkout\n{commands}")

@@ -13,6 +13,7 @@ from tests.hosts.image_host import GUIDE, ImageHost, image_host
 from tests.hosts.operator_machine import Operator
 from tests.hosts.receivers import Receivers
 from tests.manual import example
+from tests.stored.releases import LATEST_RELEASE
 from tests.waiting import eventually, wait_until
 
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(1800), pytest.mark.needs("make")]
@@ -215,6 +216,19 @@ def test_identity_survives_update_kill_newer_image_and_reboot(operator: Operator
     assert node(operator, nas)["id"] == before["id"]
     assert [row for row in operator.ask("unwatched", nas.name) if row["lost"]] == []
     assert "quarterdeck" not in [row["subject"] for row in operator.ask("alerts")]
+
+
+def test_image_of_the_latest_release_is_replaced_by_todays(operator: Operator, nas: ImageHost) -> None:
+    before = node(operator, nas)
+
+    nas.build(LATEST_RELEASE)
+    nas.start()
+    assert node(operator, nas)["level"] < before["level"]
+
+    nas.build()
+    nas.start()
+    after = node(operator, nas)
+    assert (after["id"], after["level"]) == (before["id"], before["level"])
 
 
 def test_new_invitation_rejoins_after_a_missed_key_rotation(operator: Operator, nas: ImageHost) -> None:
