@@ -67,4 +67,5 @@ def may_get_new_secrets(node: Record, *, after_removal: bool) -> bool:
 
 def secrets_withheld(*names: str) -> str:
     """Returns the message for hosts that `may_get_new_secrets` excludes."""
-    return f"after a removal or revocation, only hosts of this version get new keys and secrets, and {other_version(*names)}"
+    rule = "after a removal or revocation, only hosts of this version get new keys, secrets and contacts"
+    return f"{rule}, and {other_version(*names)}"

@@ -147,7 +147,7 @@ def test_key_rotation_reaches_0_7_0_until_a_revocation_and_then_waits_for_the_up
     refused = site.desk.qd(*rotate)
     assert refused.returncode != 0 and "(old_build)" in refused.stderr
     for text in (refused.stderr, doctor(site, current)):
-        assert "new keys and secrets, and web-2 runs another version" in text and "qd deploy" in text
+        assert "secrets and contacts, and web-2 runs another version" in text and "qd deploy" in text
     assert mesh_keys(current) == mesh_keys(previous) == keys
 
     upgrade(previous)
@@ -171,7 +171,7 @@ def test_host_of_0_7_0_that_missed_a_rotation_after_a_revocation_gets_the_key_by
 
     previous.own.start()
     wait_for_members(current.own, previous.own)
-    assert "new keys and secrets, and web-2" in doctor(site, current)
+    assert "secrets and contacts, and web-2" in doctor(site, current)
     assert mesh_keys(previous) == old_keys
 
     upgrade(previous)

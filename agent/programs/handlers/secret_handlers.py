@@ -55,6 +55,13 @@ class SecretHandlers:
         reason = limit_problem(op.args, state.secrets, state.contacts)
         if reason:
             raise Refused("too_many", reason)
+        stored = state.contacts if isinstance(op.args, AddContact) else state.secrets
+        excluded = self._sync.excluded_hosts()
+        if excluded and _args(op).name in stored:
+            # Those hosts would drop the old value without getting the new one, and so stop notifying or lose a daemon.
+            raise Refused(
+                "old_build", f"{_args(op).name} can't be replaced yet: {secrets_withheld(*excluded)}"
+            )
         if isinstance(op.args, AddContact) and op.args.ping_ms is not None:
             for alert in self._chains.spec.alert:
                 if op.args.name in (alert.to or ()):

@@ -25,13 +25,13 @@ async def check_contact(args, url):
 
 
 async def add_contact(
-    folder, *, value=b"json://a.example", to=HOST, holder=True, contacts=0, excluded=(), **args
+    folder, *, value=b"json://a.example", to=HOST, holder=True, contacts=(), excluded=(), **args
 ):
     """Runs the steps of the op in a mesh whose other hosts are away, and whose spec sends an alert to `phone`."""
     store = SecretStore(folder, HOST, holder=holder)
     context = SimpleNamespace(name="web-1", identity=HOST, folder=SimpleNamespace(secrets=store))
     chains = SimpleNamespace(
-        admin=SimpleNamespace(state=lambda: AdminState(contacts=dict.fromkeys(range(contacts)))),
+        admin=SimpleNamespace(state=lambda: AdminState(contacts=dict.fromkeys(contacts))),
         spec=SimpleNamespace(alert=[SimpleNamespace(name="down", to=["phone"])]),
     )
     sync = SimpleNamespace(spread=AsyncMock(return_value=False), excluded_hosts=lambda: excluded)
@@ -56,7 +56,9 @@ async def add_contact(
         ({"ping_ms": 5000, "name": "outside"}, None),
         ({"ping_ms": 5000}, "in_use"),
         ({"holder": False, "value": b"unreachable"}, "max_role"),
-        ({"contacts": CONTACTS_MAX}, "too_many"),
+        ({"contacts": range(CONTACTS_MAX)}, "too_many"),
+        ({"contacts": ["phone"]}, None),
+        ({"contacts": ["phone"], "excluded": ["web-2"]}, "old_build"),
         ({"sha256": "0" * 64}, "malformed"),
         ({"to": OTHER_HOST}, "malformed"),
         ({"value": b""}, "malformed"),
