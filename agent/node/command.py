@@ -173,13 +173,20 @@ def _raise_descriptor_limit() -> None:
 def check_self(settings: Settings, home: Home) -> int:
     """Verifies that the installed code can start with these settings, prints its build id, and returns 0.
 
-    Imports the modules that a start needs, and reads the mesh keys.
+    Imports the modules that a start needs, and reads the mesh keys. An update also must not cost the host its operators or
+    contacts, so their files have to be UTF-8.
     """
+    from agent.alerts.route.receivers import FOLDER as CONTACTS
     from agent.mesh.admission.keyring import KeyFile
     from agent.node.node import Node
     from agent.process import build_id
     from agent.process.event_log import wall_ms
+    from agent.process.system.textfiles import read_editable_file
 
+    for path in (home.operators_file, *(home.config / CONTACTS).glob("[!.]*")):
+        with log_and_ignore(logger, "checking a file's encoding", OSError):
+            if path.is_file():
+                read_editable_file(path)
     KeyFile(home.mesh_key_file(settings.mesh), settings.mesh).read(wall_ms())
     Node(settings, home)
     print(build_id.fingerprint())

@@ -68,6 +68,14 @@ def replace_code(code: Path, agent: Agent) -> None:
     shutil.rmtree(old)
 
 
+def wait_until_archived(fleet: Fleet, code: Path) -> None:
+    """Waits until a released agent no longer needs its files."""
+    archive = f"agent/**/__pycache__/modules.{sys.implementation.cache_tag}"  # while it is written, its name is longer
+    wait_until(lambda: list(code.glob(archive)), "it has archived its modules")
+    # An import that has found its file before that is deleted would fail. This is the last one of its start.
+    wait_until(lambda: list(fleet.home.glob("state/*/host.state")), "it has looked for changes")
+
+
 def use_started_modules(fleet: Fleet, agent: Agent, code: Path, folder: Path) -> None:
     """Has an agent start a reader, a daemon class and, if ssh is installed, the process behind a login."""
     folder.mkdir()
@@ -166,10 +174,7 @@ def test_agent_whose_files_were_replaced_works_on_and_can_be_updated(
     code = shutil.copytree(released, tmp_path / "code", ignore=NO_ARCHIVE)
     agent = released_agent(fleet, "n1", code).start()
     agent.wait("node.ready")
-    archive = f"agent/**/__pycache__/modules.{sys.implementation.cache_tag}"  # while it is written, its name is longer
-    wait_until(lambda: list(code.glob(archive)), "it has archived its modules")
-    # An import that has found its file before that is deleted would fail. This is the last one of its start.
-    wait_until(lambda: list(fleet.home.glob("state/*/host.state")), "it has looked for changes")
+    wait_until_archived(fleet, code)
     build = fleet.rows(agent)["n1"]["build"]
     replace_code(code, agent)
 
@@ -213,3 +218,23 @@ def test_alerts_that_fire_during_an_upgrade_keep_their_ids_and_ring_once(
         apply(spec + '[[check]]\nname = "nightly"\nheartbeat = "5s"\ngrace = "1s"\n')
         later = phone.wait("nightly", timeout_s=120)
         assert phone.received[3:] == [later]
+
+
+@pytest.mark.parametrize("name", ["authorized_operators", "contacts/phone"])
+def test_update_is_refused_if_it_would_lose_a_file_in_utf_16(
+    fleet: Fleet, tmp_path: Path, released: Path, name: str
+) -> None:
+    code = shutil.copytree(released, tmp_path / "code", ignore=NO_ARCHIVE)
+    agent = released_agent(fleet, "n1", code).start()
+    wait_until_archived(fleet, code)
+    build = fleet.rows(agent)["n1"]["build"]
+    path = fleet.home / "config" / name
+    path.parent.mkdir(exist_ok=True)
+    path.write_text("# a comment\n", "utf-16")
+    replace_code(code, agent)
+
+    refused = fleet.qd("update", "n1")
+
+    assert refused.returncode == 1
+    assert f"{name}: not UTF-8" in refused.stdout + refused.stderr
+    assert fleet.rows(agent)["n1"]["build"] == build
