@@ -134,7 +134,7 @@ def upgraded(network: HostNetwork) -> list[str]:
 
 
 def test_first_host_is_upgraded_and_the_mesh_waits_quietly(operator: Operator, daemon: DaemonWatch) -> None:
-    operator.output("qd deploy root@web-1")
+    assert "blocked while nas, web-2, web-3 run another" in operator.output("qd deploy root@web-1 2>&1")
     time.sleep(PAUSE_S)
 
     assert upgraded(operator.network) == ["web-1"]

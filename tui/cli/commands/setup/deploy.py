@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from dataclasses import replace
@@ -9,6 +10,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from discovery.error_log import log_and_ignore
+from discovery.errors import QuarterdeckError, Refused
 from discovery.wording import some_names
 from tui.cli.commands.operate.tag import parse_tag_arguments
 from tui.cli.commands.setup.host_logins import hosts_argument, inspect_hosts, print_results
@@ -25,6 +28,8 @@ if TYPE_CHECKING:
     from tui.deploy.membership import MeshMembership
     from tui.deploy.planned_host import PlannedHost
     from tui.deploy.procedure import RunningHost
+
+logger = logging.getLogger(__name__)
 
 
 @click.command(cls=QdCommand)
@@ -73,10 +78,11 @@ if TYPE_CHECKING:
 )
 @click.option(
     "--python",
+    envvar="QD_DEPLOY_PYTHON",
     metavar="bundled|system|PATH",
     help="The agents' Python. `bundled` is a private copy that host upgrades don't affect. `system` is the host's"
     " Python. PATH is a folder or .tar.gz with python/bin/python3. Default: bundled for new hosts, and for hosts "
-    "without a suitable Python.",
+    "without a suitable Python. The variable QD_DEPLOY_PYTHON changes the default.",
 )
 @scoped(
     *("ssh_option", "sudo_password_file", "user_service", "wheels", "dry_run", "yes"),
@@ -245,7 +251,20 @@ async def _finish_setup(
     ssh_args = f"-p {running[0].port} operator@{running[0].plan.host.name}"
     await console_keys.grant(ssh_args, new_hosts=any(each.plan.host.is_new for each in running))
     await membership.introduce_meshes()
+    await _warn_of_unfinished_upgrade(membership)
     if len(scope.home.meshes()) > 1:
         suggest_mesh(membership.mesh)
     if not membership.is_apart:
         await warn_of_alert_gap(membership.client)
+
+
+async def _warn_of_unfinished_upgrade(membership: MeshMembership) -> None:
+    from tui.ops.one_version import require_upgraded
+
+    rows = []
+    with log_and_ignore(logger, "listing the nodes", QuarterdeckError):
+        rows = await membership.rows()
+    try:
+        require_upgraded(rows, membership.mesh)
+    except Refused as refusal:
+        print_notice(f"changes of the spec, jobs and patch windows are blocked while {refusal.sentence}")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import shlex
 import socket
 import stat
@@ -58,8 +59,8 @@ MDNS_GROUP_IPV6 = "ff02::fb"
 CLOCK_LIMIT_MS = 30_000
 SELF_TEST = "self-test"
 MARKS = {True: ("ok", "green"), None: ("warn", "yellow"), False: ("WRONG", "red")}
-OTHER_VARIABLES = frozenset({"QD_CONTAINER", "QD_DEBUG"})
-"""Variables that aren't settings: the mark of the container image, and a switch for developers."""
+OTHER_VARIABLES = frozenset({"QD_CONTAINER", "QD_DEBUG", "QD_DEPLOY_PYTHON"})
+"""Variables that aren't settings: the mark of the container image, a switch for developers, and `qd deploy --python`."""
 RUN_VARIABLES = frozenset({"QD_NODE", "QD_NODE_ID", "QD_NODE_NAME"})
 """Variables that `qd run` sets for the programs that it starts, which can include `qd doctor`."""
 
@@ -471,6 +472,7 @@ async def _check_hosts(rows: list[ListedNode], hosts: Mapping[str, HostRuntime])
     from agent.process.system.interpreter import AgentPython
     from tui.deploy.python_builds import list_builds
     from tui.deploy.python_check import is_deploy_target, python_problems
+    from tui.deploy.python_choice import BUNDLED
     from tui.deploy.self_test_check import self_test_verdict
 
     checks = []
@@ -491,8 +493,10 @@ async def _check_hosts(rows: list[ListedNode], hosts: Mapping[str, HostRuntime])
         if needs_self_test or host.get("self_test"):
             checks.append(_result(SELF_TEST, *self_test_verdict(host.get("self_test"), row.build), name))
 
-    with log_and_ignore(logger, "listing the bundled Python builds", LocalError):  # `qd deploy` reports it
-        builds = await asyncio.to_thread(list_builds)
+    # The bundled builds matter only if `qd deploy` would install them. That command also reports an unreadable list.
+    if (os.environ.get("QD_DEPLOY_PYTHON") or BUNDLED) == BUNDLED:
+        with log_and_ignore(logger, "listing the bundled Python builds", LocalError):
+            builds = await asyncio.to_thread(list_builds)
     return [*checks, *(_result("Python", None, text) for text in python_problems(pythons, builds))]
 
 

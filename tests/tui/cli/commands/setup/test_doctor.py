@@ -62,9 +62,13 @@ def test_first_line_of_a_host_names_its_trouble(
     assert (first["node"], first["ok"]) == ("web-1", ok) and text in first["text"]
 
 
-def test_newer_bundled_python_is_offered(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(("chosen", "warns"), [("", True), ("bundled", True), ("/srv/python.tar.gz", False)])
+def test_newer_python_is_offered_only_if_deploy_would_bring_it(
+    chosen: str, warns: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("QD_DEPLOY_PYTHON", chosen)
     monkeypatch.setattr("tui.deploy.python_builds.list_builds", lambda: BUILDS)
-    assert "newer Python" in str(asyncio.run(_check_hosts([decode_node(ROW)], {"web-1": WELL})))
+    assert ("newer Python" in str(asyncio.run(_check_hosts([decode_node(ROW)], {"web-1": WELL})))) is warns
 
 
 @pytest.mark.parametrize(
