@@ -235,7 +235,7 @@ def test_upgrade_and_rollback_keep_the_mode(
 
     wait_until(lambda: operator.sees("web-2", "web-3"), "both run")
     assert {agent_user(host) for host in hosts} == {"quarterdeck"}
-    assert hosts[1].output("find /opt/quarterdeck/current/ -name '*.opt-2.pyc' -user root")
+    assert hosts[1].output("find /opt/quarterdeck/current/ -path '*/agent/node/*.pyc' -user root")
 
 
 def test_deleted_drop_in_starts_no_root_agent(operator: Operator, hosts: list[NspawnHost]) -> None:
