@@ -9,7 +9,8 @@ from agent.views.view_spec import PolledView
 
 ProcessRow = ListRow[ListedProcess]
 
-COMMAND_CELLS = 80
+COMMAND_CELLS = 100
+"""Wide enough to show the script after a long path of its interpreter, as for a deployed agent."""
 
 field: Fields[ProcessRow] = Fields(PROCESSES)
 LEADING_COLUMNS = (
