@@ -347,8 +347,9 @@ class MeshMembership:
         return [host for host in self._hosts() if host.name != node.name]
 
     async def _attach(self, hosts: Sequence[KnownHost], *, for_upgrade: bool = False) -> Client:
-        home, key = self._scope.home, self._scope.operator_key
-        return await attach_any(home, hosts, key, has_partial_view=True, for_upgrade=for_upgrade)
+        return await attach_any(
+            self._scope.home, hosts, self._scope.operator_key, has_partial_view=True, for_upgrade=for_upgrade
+        )
 
     async def _any_reachable(self, hosts: Sequence[KnownHost]) -> bool:
         try:
