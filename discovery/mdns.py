@@ -1,9 +1,9 @@
 """Advertises this node by mDNS, and discovers other nodes on the LAN to use as join seeds.
 
 An announcement is as trustworthy as any packet on the LAN: it only gives addresses for hellos, which are encrypted.
-Multicast uses the interfaces of this node's addresses, and loopback only if there is no other; a loopback address is
-never announced to another host. Failures are reported by `on_problem`, and nothing waits for mDNS: a mesh works without
-it. zeroconf is imported late, in a thread, because it takes 40 ms and 6 MB.
+Multicast uses the interfaces of this node's private addresses, because a provider's public network is shared with
+strangers. A loopback address is never announced to another host. Failures are reported by `on_problem`, and nothing waits
+for mDNS: a mesh works without it. zeroconf is imported late, in a thread, because it takes 40 ms and 6 MB.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from discovery.bounded_dict import BoundedDict
 from discovery.error_log import ignore_library_errors
 from discovery.identity import MESH_NAME, id_text
 from discovery.member import MAX_ADDRS, Addr
+from discovery.nat import is_public
 
 logger = logging.getLogger(__name__)
 
@@ -39,6 +40,17 @@ _CLOSE_TIMEOUT_S = 0.5
 
 OnFound = Callable[[str, int, list[Addr]], None]
 """Called with `(mesh, node id, addresses)` for another node of any mesh that is new or has new addresses."""
+
+
+class _PrivateSenders(asyncio.DatagramProtocol):
+    """Passes on only the datagrams from private addresses."""
+
+    def __init__(self, protocol: asyncio.DatagramProtocol) -> None:
+        self._protocol = protocol
+
+    def datagram_received(self, data: bytes, addr: tuple[Any, ...]) -> None:
+        if not is_public(addr[0].removeprefix("::ffff:")):
+            self._protocol.datagram_received(data, addr)
 
 
 class Mdns:
@@ -75,14 +87,16 @@ class Mdns:
         """Starts browsing and advertising. Takes a second or two, and raises nothing."""
         loop = asyncio.get_running_loop()
         try:
-            library = await loop.run_in_executor(None, importlib.import_module, "zeroconf.asyncio")
-            _disable_zeroconf_log()
             advertised, interfaces = await loop.run_in_executor(None, plan_advertising, self._addrs)
             if self._interface is not None:  # Never fall back to another interface.
-                interfaces = [host for host, _ in self._addrs]
+                interfaces = [host for host, _ in self._addrs if not is_public(host)]
+            if not interfaces:
+                logger.debug("mDNS is off, because this host has no private address")
+                return
+            library = await loop.run_in_executor(None, importlib.import_module, "zeroconf.asyncio")
+            _disable_zeroconf_log()
             self._zeroconf = library.AsyncZeroconf(interfaces=interfaces)
-            if self._interface is not None:
-                await self._bind_to_interface(self._interface)
+            await self._restrict_sockets()
             await self.browse(True)
             if advertised and self._announce:
                 self._info = self._service_info(advertised)
@@ -108,14 +122,16 @@ class Mdns:
             self._browser = None
             await browser.async_cancel()
 
-    async def _bind_to_interface(self, interface: str) -> None:
-        """Restricts zeroconf's sockets to one network interface.
+    async def _restrict_sockets(self) -> None:
+        """Restricts zeroconf's sockets to private senders, and to this node's interface if it has one.
 
         Otherwise zeroconf would also respond to unicast queries that arrive on other interfaces.
         """
         await self._zeroconf.zeroconf.async_wait_for_start()
         for reader in self._zeroconf.zeroconf.engine.readers:
-            reader.sock.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, interface.encode())
+            reader.transport.set_protocol(_PrivateSenders(reader.transport.get_protocol()))
+            if self._interface is not None:
+                reader.sock.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, self._interface.encode())
 
     async def update(self, addrs: Iterable[Addr]) -> None:
         """Advertises new addresses, on the interfaces chosen at the start."""
@@ -198,18 +214,21 @@ class Mdns:
 def plan_advertising(addrs: Sequence[Addr]) -> tuple[list[Addr], list[str]]:
     """Returns (addresses to advertise by mDNS, local IPs of the interfaces on which to run mDNS).
 
-    Loopback addresses are advertised only if `addrs` has no others, and then only on the loopback interface. If `addrs`
-    is empty, nothing is advertised, and all interfaces are used to discover other nodes.
+    Public addresses are never used. Loopback addresses are advertised only if `addrs` has no others, and then only on
+    the loopback interface. If `addrs` is empty, nothing is advertised, and all private interfaces are used to discover
+    other nodes.
     """
-    local_ips = _local_ips()
+    local_ips = {ip for ip in _local_ips() if not is_public(ip)}
     external = [(host, port) for host, port in addrs if not ipaddress.ip_address(host).is_loopback]
-    advertised = external or list(addrs)
+    advertised = [(host, port) for host, port in external or addrs if not is_public(host)]
     if advertised:
         # An mDNS service has a single port, so addresses with another port are omitted.
         _, first_port = advertised[0]
         advertised = [(host, port) for host, port in advertised if port == first_port][:MAX_ADDRS]
 
     interfaces = [host for host, _ in advertised if host in local_ips]
+    if external and not advertised:
+        return [], []
     is_loopback_only = bool(addrs) and not external
     if not interfaces and not is_loopback_only:
         interfaces = _routable_ips(local_ips)

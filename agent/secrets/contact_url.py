@@ -1,7 +1,8 @@
-"""Validates a contact's URL as far as possible without loading Apprise. Messages never quote the URL. Pure."""
+"""Validates a contact's URL as far as possible without loading Apprise. Messages never quote the URL."""
 
 from __future__ import annotations
 
+import os
 import re
 from urllib.parse import parse_qs, urlsplit
 
@@ -14,6 +15,10 @@ INCIDENT_SERVICES = (
     *("squadcast", "opsimate", "incidentio", "signl4", "spike", "teampager"),
 )
 """Scheme prefixes of the services that open an incident for each notification."""
+_EXAMPLE_TOPIC = re.compile(
+    r"(ntfys?|https?)://([^/]*@)?(ntfy\.sh(:\d+)?/+|(?<=ntfy://)|(?<=ntfys://))topic/*(\?.*)?", re.IGNORECASE
+)
+"""The manual's placeholder as a topic on the public ntfy server, which a URL without a host also uses."""
 _COLON_IN_TOKEN = ("tgram",)
 """Schemes in which `a:b/@c` is a token and a channel, although it looks like a login."""
 
@@ -58,6 +63,16 @@ def url_problem(url: str, *, ping: bool = False) -> str:
             "write it as tgram://BOT_TOKEN/CHAT_ID"
         )
     return ""
+
+
+def new_url_problem(url: str, *, ping: bool = False) -> str:
+    """Like `url_problem`, for a contact that is being added. Also refuses a topic that strangers can guess."""
+    if _EXAMPLE_TOPIC.fullmatch(url):
+        return (
+            "TOPIC is a placeholder, and anyone could read the notifications there; subscribe to a random topic "
+            f"and use that, such as ntfys://ntfy.sh/qd-{os.urandom(12).hex()}"
+        )
+    return url_problem(url, ping=ping)
 
 
 def login_hint(url: str) -> str:

@@ -215,9 +215,11 @@ def test_usable_keeps_eight_addresses_that_can_be_sent_to() -> None:
         ([(LOOPBACK, 1)], [(LOOPBACK, 1)]),
         ([(LOOPBACK, 1), ("10.0.0.1", 1)], [("10.0.0.1", 1)]),
         ([("10.0.0.1", 1), ("10.0.0.2", 2)], [("10.0.0.1", 1)]),
+        ([("203.0.113.1", 1), ("2001:db8::1", 1), ("10.0.0.1", 1)], [("10.0.0.1", 1)]),
+        ([(LOOPBACK, 1), ("203.0.113.1", 1)], []),
     ],
 )
-def test_plan_never_tells_loopback_beside_a_real_address(addrs: list[Addr], reported: list[Addr]) -> None:
+def test_plan_tells_only_the_private_addresses(addrs: list[Addr], reported: list[Addr]) -> None:
     assert plan_advertising(addrs)[0] == reported
 
 
@@ -236,16 +238,35 @@ def test_unannounced_node_on_one_interface_uses_no_other_and_registers_nothing(
     one = Mdns(
         mesh="alpha",
         node=A,
-        addrs=[("192.0.2.1", 1)],
+        addrs=[("10.0.2.1", 1), ("192.0.2.1", 1)],
         on_found=report,
         on_problem=report,
         announce=False,
         interface="wg0",
     )
     asyncio.run(one.start())
-    asyncio.run(one.update([("192.0.2.2", 1)]))
-    library.assert_called_once_with(interfaces=["192.0.2.1"])
+    asyncio.run(one.update([("10.0.2.2", 1)]))
+    library.assert_called_once_with(interfaces=["10.0.2.1"])
     reader.sock.setsockopt.assert_called_once_with(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, b"wg0")
     library.return_value.async_register_service.assert_not_called()
     library.return_value.async_update_service.assert_not_called()
+    report.assert_not_called()
+
+    (listener,) = reader.transport.set_protocol.call_args.args
+    for sender in ("192.0.2.9", "::ffff:192.0.2.9", "10.0.2.9"):
+        listener.datagram_received(b"query", (sender, PORT))
+    reader.transport.get_protocol().datagram_received.assert_called_once_with(b"query", ("10.0.2.9", PORT))
+
+
+@pytest.mark.parametrize("interface", [None, "eth0"])
+def test_host_with_only_a_public_address_opens_no_socket(
+    monkeypatch: pytest.MonkeyPatch, interface: str | None
+) -> None:
+    library, report = Mock(), Mock()
+    monkeypatch.setattr("zeroconf.asyncio.AsyncZeroconf", library)
+    monkeypatch.setattr(mdns, "_local_ips", lambda: {LOOPBACK, "192.0.2.1", "172.17.0.1"})
+    addrs = [("192.0.2.1", 1)]
+    one = Mdns(mesh="alpha", node=A, addrs=addrs, on_found=report, on_problem=report, interface=interface)
+    asyncio.run(one.start())
+    library.assert_not_called()
     report.assert_not_called()

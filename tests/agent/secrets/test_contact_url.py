@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from agent.secrets.contact_url import login_hint, url_problem
+from agent.secrets.contact_url import login_hint, new_url_problem, url_problem
 
 
 @pytest.mark.parametrize(
@@ -60,3 +60,18 @@ def test_password_that_ends_early_in_a_valid_url_gets_a_hint() -> None:
         "json://ops:p@s/s@10.0.0.1/"
     )
     assert login_hint("json://ops:pass@10.0.0.1/?to=a@b") == ""
+
+
+@pytest.mark.parametrize(
+    "url",
+    ["ntfys://ntfy.sh/TOPIC", "ntfy://ntfy.sh/topic/?priority=high", "ntfy://TOPIC", "https://ntfy.sh/TOPIC"],
+)
+def test_new_contact_with_the_example_topic_is_refused_with_a_random_one(url: str) -> None:
+    suggested = {new_url_problem(url).split()[-1] for _ in range(2)}
+    assert [new_url_problem(each) for each in suggested] == ["", ""]
+    assert url_problem(url) == "", "a stored contact keeps notifying"
+
+
+@pytest.mark.parametrize("url", ["ntfys://ntfy.sh/TOPIC-7f3a", "ntfy://10.0.0.1/topic", "https://topic/"])
+def test_new_contact_with_another_topic_or_server_is_accepted(url: str) -> None:
+    assert new_url_problem(url) == ""

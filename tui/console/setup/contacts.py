@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from agent.core.ops.secret_args import NAME_PATTERN, NAME_RULE
-from agent.secrets.contact_url import url_problem
+from agent.secrets.contact_url import new_url_problem
 from discovery.errors import LocalError, QuarterdeckError
 from discovery.text import clean
 from tui.console.dialogs.form import Field, Form
@@ -31,7 +31,7 @@ def _validate_name(name: str) -> None:
 
 
 def _validate_url(url: str) -> None:
-    problem = url_problem(url)
+    problem = new_url_problem(url)
     if problem:
         raise ValueError(problem)
 

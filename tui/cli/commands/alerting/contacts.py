@@ -17,7 +17,7 @@ from agent.core.lists.listing import Listing
 from agent.core.ops.secret_args import PING_MAX_MS, PING_MIN_MS, ReportTimes
 from agent.core.quantities import duration_ms
 from agent.process.system.os_info import timezone_name
-from agent.secrets.contact_url import scheme_of, url_problem
+from agent.secrets.contact_url import new_url_problem, scheme_of
 from agent.spec.schedule import check_timezone, local_text, next_time
 from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError
@@ -136,7 +136,7 @@ def _read_url(command: str, argument: str, *, is_ping: bool) -> str:
         url = data.decode("utf-8-sig").strip()
     except UnicodeDecodeError:
         raise Fail(USAGE, f"{command}: the URL is not UTF-8; save it in that encoding") from None
-    problem = url_problem(url, ping=is_ping)
+    problem = new_url_problem(url, ping=is_ping)
     if problem:
         raise Fail(FAILED, f"{command}: {problem}")
     return url
