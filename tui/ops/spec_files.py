@@ -1,14 +1,17 @@
-"""Specs on the operator's machine: the backup copy, and the editor for drafts."""
+"""Specs on the operator's machine: the saved copies, and the editor for drafts."""
 
 from __future__ import annotations
 
+import hashlib
 import logging
 import os
 import shlex
 import shutil
 from pathlib import Path
 
+from agent.core.saved_specs import saved_spec_name
 from agent.process.home.home import Home, write_private
+from agent.process.system.small_files import locked_folder
 from discovery.errors import LocalError
 
 logger = logging.getLogger(__name__)
@@ -52,15 +55,24 @@ def drafts_folder(home: Home) -> Path:
 
 
 def save_copy(home: Home | None, mesh: str, text: str) -> str:
-    """Saves an applied spec in the configuration folder. Returns a warning if that fails, else an empty string."""
+    """Saves an applied spec in the configuration folder, where the previous copy stays under another name.
+
+    Returns a warning if that fails, else an empty string.
+    """
     from tui.client import attach
 
     if home is None or attach.ssh_session_client is not None:
         logger.debug("no copy of the spec: this session has no configuration folder")
         return ""
-    path = home.config / "specs" / f"{mesh}.toml"
+    path = home.config / saved_spec_name(mesh)
     try:
-        write_private(path, text.encode())
+        path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
+        with locked_folder(path.parent):
+            previous = path.read_bytes() if path.exists() else None
+            if previous is not None and previous != text.encode():
+                sha256 = hashlib.sha256(previous).hexdigest()
+                write_private(home.config / saved_spec_name(mesh, sha256), previous)
+            write_private(path, text.encode())
     except OSError as error:
         return f"the spec was applied, but its copy {path} was not saved: {error.strerror or error}"
     return ""
