@@ -6,9 +6,8 @@ The sender needn't be trusted. Each record contains the hash of the previous one
 record authenticates the whole run. A sender can still corrupt the signature of an earlier record. The periodic scrub
 detects that, and the node fetches the record from another member.
 
-Two different signed records with the same number are a fork, and every node then freezes the feed below that number.
-A journal can recover, for example after its disk was restored from a snapshot: its writer signs a record that resumes
-the journal above both branches.
+Two different signed records with the same number are a fork. Each node keeps its own branch, until the writer signs a
+marker that abandons the disputed numbers and continues above them (`agent.chain.replication.forks`).
 """
 
 from __future__ import annotations
@@ -39,7 +38,11 @@ NUMBER_MAX = 2**40 - 1
 """Highest record number; no feed gets this long."""
 NODE_CHAIN = "node/"
 FORKED = "forked"
-"""Body key that marks a `chain.damage` record as resuming a journal after a fork."""
+"""Body key that makes a `chain.damage` record a marker, which abandons the numbers of a fork."""
+FOLLOWS = "follows"
+"""Body key of a marker for the hash of the last record before the fork."""
+FORK_GAP = 2**20
+"""Count of numbers that a marker skips, so that it is also above the branches that its writer hasn't seen."""
 NUMBERS_PER_MINUTE = 64
 EPOCH_MINUTE = 28_927_000
 """Start of the count in `unused_number`, in minutes since 1970. It is in 2024, before any record was written."""
@@ -102,6 +105,12 @@ class Feed(msgspec.Struct, frozen=True):
     fork: int | None = None
     holes: tuple[Span, ...] = ()
     bytes: int = 0
+    abandoned: tuple[Span, ...] = ()
+    """The numbers that the writer gave up after forks."""
+    has_stranded: bool = False
+    """True if records with abandoned numbers are stored here, and wait for their copies."""
+    replaced: int = 0
+    """Count of the records that were deleted here because their copies had arrived."""
 
     @property
     def node(self) -> int:
@@ -158,32 +167,32 @@ def unused_number(now_ms: int) -> int:
     """Returns a record number, derived from the time, that is higher than any that a feed can have reached.
 
     No feed sustains more than NUMBERS_PER_MINUTE. A node that has lost its own feed continues above this number,
-    because reusing an old number would be a fork, and other nodes would freeze the feed.
+    because reusing an old number would be a fork.
     """
     return max(0, now_ms // MINUTE_MS - EPOCH_MINUTE) * NUMBERS_PER_MINUTE
 
 
-def resolves_fork(record: Record) -> bool:
-    """Returns True if the record is a marker with which a writer resolves all earlier forks of its journal.
-
-    A fork is two different records with the same number.
-    """
-    return _lost_numbers(record) is not None and (record.body or {}).get(FORKED) is True
+def abandoned_span(record: Record) -> Span | None:
+    """Returns the numbers that a marker abandons after a fork, or None for any other record."""
+    return _lost_numbers(record) if (record.body or {}).get(FORKED) is True else None
 
 
-def verify_run(
-    feed: Feed,
-    run: RecordRun,
-    read_row: Callable[[int], Row | None],
-    verify: Verify,
-    resumed_at: Callable[[], int] = lambda: 0,
-) -> Verdict:
+def verify_run(feed: Feed, run: RecordRun, read_row: Callable[[int], Row | None], verify: Verify) -> Verdict:
     """Verifies a batch of received records (`run`) against the local copy of their log (`feed`). Stores nothing.
 
-    `read_row(number)` returns a stored record. `resumed_at()` returns the number of the last stored record that
-    resolved a fork (two different records with the same number).
+    `read_row(number)` returns a stored record.
     """
-    return _Verifier(feed, run, read_row, verify, resumed_at).check()
+    return _Verifier(feed, run, read_row, verify).check()
+
+
+def with_abandoned(feed: Feed, spans: Iterable[Span]) -> Feed:
+    """Returns the feed with more abandoned numbers. They are no longer missing, and end a fork among them."""
+    abandoned = merge_spans([*feed.abandoned, *spans])
+    holes = list(feed.holes)
+    for span in abandoned:
+        holes = subtract_span(holes, span)
+    fork = None if feed.fork is None or in_spans(feed.fork, abandoned) else feed.fork
+    return msgspec.structs.replace(feed, abandoned=abandoned, holes=tuple(holes), fork=fork)
 
 
 class _StopReading(Exception):
@@ -199,20 +208,20 @@ class _Verifier:
         run: RecordRun,
         read_row: Callable[[int], Row | None],
         verify: Verify,
-        resumed_at: Callable[[], int],
     ) -> None:
         self.feed = feed
         self.run = run
         self.read_row = read_row
         self.verify = verify
-        self.resumed_at = resumed_at
         self.verdict = Verdict(feed)
         self.head = feed.head
         self.base = feed.base
         self.holes = list(feed.holes)
         self.sender_holes = list(run.holes)
         """Ranges of record numbers that the sender has declared missing."""
-        self.frozen_at = feed.fork
+        self.forked_at = feed.fork
+        self.abandoned: list[Span] = []
+        """The spans of the accepted markers."""
         self.pending: list[tuple[int, bytes, bytes, int]] = []
         """Rows whose hash links are valid, and which still wait for a signature check."""
         self.before_pending = (self.head, list(self.holes))
@@ -220,7 +229,7 @@ class _Verifier:
 
     def check(self) -> Verdict:
         if len(self.run.forks) == 2:
-            self._freeze_at_fork(self.run.forks[0], self.run.forks[1])
+            self._note_fork(self.run.forks[0], self.run.forks[1])
         try:
             self._check_start()
             for row in self.run.rows:
@@ -233,9 +242,10 @@ class _Verifier:
             # `_check_start` adopted the sender's start, but no valid record followed it.
             self.head = self.feed.head
             self.base = self.feed.base
-        self.verdict.feed = msgspec.structs.replace(
-            self.feed, base=self.base, head=self.head, fork=self.frozen_at, holes=merge_spans(self.holes)
+        feed = msgspec.structs.replace(
+            self.feed, base=self.base, head=self.head, fork=self.forked_at, holes=merge_spans(self.holes)
         )
+        self.verdict.feed = with_abandoned(feed, self.abandoned)
         return self.verdict
 
     def _check_start(self) -> None:
@@ -277,13 +287,6 @@ class _Verifier:
         if record.id > NUMBER_MAX or record.id == 0:
             self.verdict.error = f"record number {record.id}"
             raise _StopReading
-        if self.frozen_at is not None and record.id >= self.frozen_at:
-            # Two different records have the number `frozen_at` (a fork). From there on, the only acceptable record
-            # is the signed marker that resolves the fork of a journal, with a higher number than both branches.
-            may_resume_journal = self.feed.is_journal and record.id > max(self.frozen_at, self.head.id)
-            if not (may_resume_journal and resolves_fork(record) and self._is_signed(digest, sig)):
-                raise _StopReading
-            self.frozen_at = None
         if record.id <= self.head.id:
             self._check_old_number(record, digest, row)
         else:
@@ -303,7 +306,7 @@ class _Verifier:
         stored = self.read_row(number)
         if stored is not None:
             self._compare_with_stored(number, digest, row, stored)
-        elif any(first <= number <= last for first, last in self.holes):
+        elif in_spans(number, self.holes):
             self._fill_hole(record, digest, row)
 
     def _compare_with_stored(self, number: int, digest: bytes, row: Row, stored: Row) -> None:
@@ -316,7 +319,7 @@ class _Verifier:
         if not self._is_signed(stored_digest, stored_sig):
             self.verdict.damaged.append(number)
         elif self._is_signed(digest, sig):
-            self._freeze_at_fork(stored, row)
+            self._note_fork(stored, row)
             raise _StopReading
 
     def _fill_hole(self, record: Record, digest: bytes, row: Row) -> None:
@@ -338,11 +341,15 @@ class _Verifier:
         self._accept_pending()
         self.verdict.rows.append((number, *row, record.emitted_at_ms))
         self.holes = subtract_span(self.holes, (number, number))
+        self.abandoned += filter(None, [abandoned_span(record)])
 
     def _check_new_number(self, record: Record, digest: bytes, row: Row) -> None:
         """Checks a received record that is newer than all local ones, and queues it for signature verification."""
         number = record.id
         lost_numbers = _lost_numbers(record)
+        abandoned = abandoned_span(record)
+        if abandoned is not None:
+            self._check_marker(record, abandoned, digest, row)
         if not self.pending:
             self.before_pending = (self.head, list(self.holes))
         if number != self.head.id + 1 or record.prev != self.head.hash:
@@ -352,6 +359,28 @@ class _Verifier:
             self.holes = subtract_span(self.holes, lost_numbers)
         self.pending.append((number, *row, record.emitted_at_ms))
         self.head = RecordRef(number, digest)
+        if abandoned is not None:
+            self.abandoned.append(abandoned)
+
+    def _check_marker(self, marker: Record, abandoned: Span, digest: bytes, row: Row) -> None:
+        """Raises _StopReading unless a marker is signed, and the local branch forks no earlier than it says.
+
+        An earlier fork must be located first, because it couldn't be noticed once the heads agree.
+        """
+        _, sig = row
+        if not self._is_signed(digest, sig):
+            self.verdict.error = f"record {marker.id}: its bytes don't fit the writer's signature"
+            raise _StopReading
+        last_common = abandoned[0] - 1
+        stored = self.read_row(last_common)
+        expected_hash = (marker.body or {}).get(FOLLOWS)
+        differs = stored is not None and expected_hash not in (None, record_hash(stored[0]))
+        if differs and self.forked_at is None and not self._is_abandoned(last_common):
+            self.verdict.diverged = True
+            raise _StopReading
+
+    def _is_abandoned(self, number: int) -> bool:
+        return in_spans(number, [*self.feed.abandoned, *self.abandoned])
 
     def _check_broken_link(self, number: int, digest: bytes, row: Row, lost_numbers: Span | None) -> None:
         """Checks a new record that doesn't directly follow the newest local one, and marks skipped numbers as missing.
@@ -402,8 +431,8 @@ class _Verifier:
         self.pending = []
         self.before_pending = (self.head, list(self.holes))
 
-    def _freeze_at_fork(self, one: Row, other: Row) -> None:
-        """Stops accepting a writer's records from the number that `one` and `other` share, if they prove a fork.
+    def _note_fork(self, one: Row, other: Row) -> None:
+        """Notes the number that `one` and `other` share, if they prove a fork.
 
         A fork is two different signed records with the same number. It is ignored if the writer has already resolved
         it, or if a fork at the same or a lower number is known.
@@ -411,9 +440,9 @@ class _Verifier:
         number = forked_number(one, other, self.run.writer, self.verify)
         if number is None:
             return
-        is_earliest = self.frozen_at is None or number < self.frozen_at
-        if is_earliest and number >= self.resumed_at():
-            self.frozen_at = number
+        is_earliest = self.forked_at is None or number < self.forked_at
+        if is_earliest and not self._is_abandoned(number):
+            self.forked_at = number
             self.verdict.fork = Fork(number, (one, other))
 
     def _is_signed(self, digest: bytes, sig: bytes) -> bool:
@@ -444,6 +473,10 @@ def _lost_numbers(record: Record) -> Span | None:
     if isinstance(first, int) and first > 0:
         return first, last
     return 1, last
+
+
+def in_spans(number: int, spans: Iterable[Span]) -> bool:
+    return any(first <= number <= last for first, last in spans)
 
 
 def _covers(gap: Span, spans: Iterable[Span]) -> bool:

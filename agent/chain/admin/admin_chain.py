@@ -96,9 +96,11 @@ class AdminChain:
         self._checkpoint_after = CHECKPOINT_FACTOR * hold
         self.reader = AdminReader(store, mesh)
         self._checkpoints = CheckpointStore(store, checkpoint_key(mesh, genesis))
-        self.fold = self._fold_from(None, {}, {})
+        self.fold = self._fold_from(None, {})
         self._mark = ReadMark()
         """Tracks which records have been read into the fold."""
+        self._replaced = self.reader.replaced_count()
+        """The reader's `replaced_count` at the last refold."""
         self._store = store
         self._commits = commits
         self._pub = identity.pub
@@ -190,8 +192,8 @@ class AdminChain:
             self.fold.add([_without_signed_bytes(event)])
 
     def _advance(self) -> AdminState:
-        for node, number in self.reader.forks().items():
-            self.fold.add_fork(node, number)
+        if self._replaced != self.reader.replaced_count():
+            self.fold.needs_refold = True
         state = self.fold.advance()
         self.fold.trim(self._held_min)
         return state
@@ -206,11 +208,11 @@ class AdminChain:
         await self._wait_until_quiet()
         started_s = time.monotonic()
         heads = self.reader.heads()
-        forks = self.reader.forks()
+        replaced = self.reader.replaced_count()
         cuts: dict[str, Revocation] = {}
         while True:
-            saved, mark, sort_keys = await self._find_start(heads, cuts, forks)
-            fold = self._fold_from(saved, cuts, forks)
+            saved, mark, sort_keys = await self._find_start(heads, cuts, replaced)
+            fold = self._fold_from(saved, cuts)
             count = 0
             async for _, event in self.reader.in_order(sort_keys, mark):
                 self._commits.clock.observe(event.position.stamp, self._now_ms())
@@ -231,6 +233,7 @@ class AdminChain:
             self._commits.clock.observe(saved.checkpoint.end.stamp, self._now_ms())
         self.fold = fold
         self._mark = mark
+        self._replaced = replaced
         self._refold_s = time.monotonic() - started_s
         self._stored_count = 0 if saved is None else saved.checkpoint.count
 
@@ -250,15 +253,13 @@ class AdminChain:
                     previous_heads = heads
                     heads = self.reader.heads()
 
-    def _fold_from(
-        self, saved: StoredCheckpoint | None, cuts: Mapping[str, Revocation], forks: Mapping[int, int]
-    ) -> AdminFold:
+    def _fold_from(self, saved: StoredCheckpoint | None, cuts: Mapping[str, Revocation]) -> AdminFold:
         base = None if saved is None else saved.checkpoint
         interval = max(1, self._held_min // 2)
-        return AdminFold(self._genesis, base=base, cuts=cuts, forks=forks, checkpoint_every=interval)
+        return AdminFold(self._genesis, base=base, cuts=cuts, checkpoint_every=interval)
 
     async def _find_start(
-        self, heads: Mapping[bytes, Any], cuts: Mapping[str, Revocation], forks: Mapping[int, int]
+        self, heads: Mapping[bytes, Any], cuts: Mapping[str, Revocation], replaced: int
     ) -> tuple[StoredCheckpoint | None, ReadMark, list[SortKey]]:
         """Returns (checkpoint, mark, sort_keys) for a refold.
 
@@ -266,7 +267,7 @@ class AdminChain:
         replay, and the mark is the read progress including those records.
         """
         for saved in self._checkpoints.newest_first():
-            if saved.checkpoint.fits(cuts, forks):
+            if saved.replaced == replaced and saved.checkpoint.fits(cuts):
                 mark = saved.read_mark()
                 sort_keys = await self.reader.sort_keys(mark, heads)
                 if not sort_keys or position_of(sort_keys[0]) > saved.checkpoint.end:
@@ -287,7 +288,7 @@ class AdminChain:
             writer = writers[position.node]
             if writer is not None:
                 excluded.append((writer, position.number, position.number))
-        if await self._checkpoints.store(checkpoint, self._mark, excluded):
+        if await self._checkpoints.store(checkpoint, self._mark, excluded, self._replaced):
             self._stored_count = checkpoint.count
 
     # --- queries

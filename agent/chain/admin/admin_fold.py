@@ -34,7 +34,7 @@ from discovery.errors import Refused
 
 logger = logging.getLogger(__name__)
 
-FOLD_VERSION = 18
+FOLD_VERSION = 19
 """Version of the fold's rules.
 
 Raise it whenever the same records would give a different state, which invalidates all stored checkpoints.
@@ -52,22 +52,10 @@ class Checkpoint(msgspec.Struct, frozen=True):
     state: FoldState
     ids: bytes = b""
     """Ids of the valid ops, 16 bytes each, sorted."""
-    tops: dict[int, int] = {}
-    """Highest record number of each node among these records."""
-    forks: dict[int, int] = {}
-    """The forks known when the checkpoint was made: the first void record number, by node."""
 
-    def fits(self, cuts: Mapping[str, Revocation], forks: Mapping[int, int]) -> bool:
-        """Returns True if the checkpoint is still valid, given the current key revocations (`cuts`) and `forks`.
-
-        Both can retroactively invalidate records that the checkpoint includes. `forks` has, by node, the sequence
-        number at which that node wrote two conflicting records.
-        """
-        has_new_fork = any(
-            self.forks.get(node) != number and self.tops.get(node, 0) >= number
-            for node, number in forks.items()
-        )
-        return not has_new_fork and _is_unaffected_by_cuts(self.end, self.state, cuts)
+    def fits(self, cuts: Mapping[str, Revocation]) -> bool:
+        """Returns True if the current key revocations (`cuts`) invalidate none of the checkpoint's records."""
+        return _is_unaffected_by_cuts(self.end, self.state, cuts)
 
 
 class _Snapshot(NamedTuple):
@@ -91,8 +79,7 @@ class AdminFold:
     lines).
 
     Pass each event to `add` once, in any order, and call `advance` to get the state. The fold starts from the
-    checkpoint `base`. `cuts` holds the key revocations that are already known, and `forks` the writers that are known
-    to have signed two different records with the same number.
+    checkpoint `base`. `cuts` holds the key revocations that are already known.
     """
 
     def __init__(
@@ -101,7 +88,6 @@ class AdminFold:
         *,
         base: Checkpoint | None = None,
         cuts: Mapping[str, Revocation] | None = None,
-        forks: Mapping[int, int] | None = None,
         checkpoint_every: int = CHECKPOINT_EVERY,
     ) -> None:
         self._genesis = genesis
@@ -109,7 +95,6 @@ class AdminFold:
         base = base or Checkpoint(0, BEGINNING, initial_state(genesis))
         self._trimmed_count = base.count
         """Number of records that are part of the state but no longer in memory."""
-        self._highest_numbers = dict(base.tops)
         self._ids = _OpIds(base.ids)
         """Ids of the valid ops whose events are no longer in memory."""
         self._snapshots = [_Snapshot(0, base.end, base.state.copy())]
@@ -119,7 +104,7 @@ class AdminFold:
         """Events that the next `advance` will insert."""
         self._folded_count = 0
         """Number of entries of `_events` that have been applied to the state."""
-        self._rules = Rules(forks)
+        self._rules = Rules()
         self._state = base.state.copy()
         self._state.cuts |= cuts or {}
         self._ops: dict[str, int] = {}
@@ -136,23 +121,6 @@ class AdminFold:
     def add(self, events: Iterable[AdminEvent]) -> None:
         """Queues events for the next `advance`. Each event may be added only once."""
         self._waiting += events
-
-    def add_fork(self, node: int, number: int) -> None:
-        """Invalidates a node's records from `number` on, because it wrote two different records with that number."""
-        if number >= self._rules.forks.get(node, number + 1):
-            return
-        self._rules.forks[node] = number
-        if self._highest_numbers.get(node, 0) >= number:
-            self.needs_refold = True
-            return
-        for index, event in enumerate(self._events[: self._folded_count]):
-            if event.position.node == node and event.position.number >= number:
-                snapshot_index = self._snapshot_before(index)
-                if snapshot_index is None:
-                    self.needs_refold = True
-                else:
-                    self._rewind(snapshot_index)
-                return
 
     def advance(self) -> AdminState:
         """Applies the events that `add` has queued, in their sort order, and returns the resulting state."""
@@ -180,7 +148,6 @@ class AdminFold:
             dict(state.roster),
             dict(state.cuts),
             state.spec,
-            dict(self.forks),
             dict(state.unseen),
             dict(state.acks),
             dict(state.silences),
@@ -199,10 +166,6 @@ class AdminFold:
     def end(self) -> Position:
         """The sort position of the last record in the admin chain, as far as it has been processed."""
         return self._events[-1].position if self._events else self._snapshots[0].end
-
-    @property
-    def forks(self) -> Mapping[int, int]:
-        return self._rules.forks
 
     @property
     def count(self) -> int:
@@ -230,8 +193,8 @@ class AdminFold:
         return None
 
     def authority_check(self) -> AuthorityCheck:
-        """Returns a validator for replaying the chain from its start, with the current revocations and forks."""
-        return AuthorityCheck(self._genesis, self._state.cuts, self.forks)
+        """Returns a validator for replaying the chain from its start, with the current revocations."""
+        return AuthorityCheck(self._genesis, self._state.cuts)
 
     def verdicts(self) -> list[tuple[AdminEvent, VoidReason | None]]:
         """Returns every event in order with the reason why it is void, or None.
@@ -253,10 +216,6 @@ class AdminFold:
             return
 
         drop_count = self._snapshots[snapshot_index].event_index
-        for event in self._events[:drop_count]:
-            node = event.position.node
-            number = event.position.number
-            self._highest_numbers[node] = max(number, self._highest_numbers.get(node, 0))
         self._ids.add(op_id for op_id, index in self._ops.items() if index < drop_count)
         self._ops = {op_id: index - drop_count for op_id, index in self._ops.items() if index >= drop_count}
         del self._events[:drop_count]
@@ -275,15 +234,7 @@ class AdminFold:
         snapshot = self._snapshots[0]
         if self.needs_refold or not snapshot.is_final:
             return None
-        ids = self._ids.packed()
-        return Checkpoint(
-            self._trimmed_count,
-            snapshot.end,
-            snapshot.state.copy(),
-            ids,
-            dict(self._highest_numbers),
-            dict(self.forks),
-        )
+        return Checkpoint(self._trimmed_count, snapshot.end, snapshot.state.copy(), self._ids.packed())
 
     def held_events(self) -> list[AdminEvent]:
         """Returns the events in memory, which `checkpoint` doesn't include."""
@@ -365,19 +316,15 @@ class AdminFold:
 class AuthorityCheck:
     """Replays the admin chain from its start, to determine which records are valid.
 
-    One pass is enough, because everything that invalidates records retroactively is passed in: key revocations
-    (`cuts`), and the numbers at which nodes wrote conflicting records (`forks`).
+    One pass is enough, because the key revocations (`cuts`), which invalidate records retroactively, are passed in.
     """
 
-    def __init__(
-        self, genesis: str | list[str], cuts: Mapping[str, Revocation], forks: Mapping[int, int]
-    ) -> None:
+    def __init__(self, genesis: str | list[str], cuts: Mapping[str, Revocation]) -> None:
         self.cuts = dict(cuts)
-        self.forks = dict(forks)
         self.end = BEGINNING
         self.state = initial_state(genesis)
         self.state.cuts |= cuts
-        self._rules = Rules(forks)
+        self._rules = Rules()
         self._ids = _OpIds(b"")
         self._last = BEGINNING
         """Position of the last record that has no defect."""

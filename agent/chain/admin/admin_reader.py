@@ -161,9 +161,9 @@ class AdminReader:
         self._store = store
         self._mesh = mesh
 
-    def forks(self) -> dict[int, int]:
-        """Returns, by node id, the sequence number at which a node wrote two conflicting records (a fork)."""
-        return {feed.node: feed.fork for feed in self._store.feeds(ADMIN) if feed.fork is not None}
+    def replaced_count(self) -> int:
+        """Returns how many records were replaced by their copies after forks. A change outdates all that was read."""
+        return sum(feed.replaced for feed in self._store.feeds_by_writer(ADMIN).values())
 
     def heads(self) -> dict[bytes, RecordRef]:
         """Returns the number and hash of each node's newest admin record, by the node's public key."""

@@ -32,6 +32,7 @@ from agent.chain.admin.orders import Order, pending_orders, with_order, with_res
 from agent.chain.admin.secrets import Contact, Secret, limit_problem
 from agent.chain.admin.windows import WINDOW, WindowRecord, window_id
 from agent.chain.hlc import FUTURE_MAX_MS, Position
+from agent.chain.verify import FORK_GAP
 from agent.core.ops.job_args import JobArgs, JobRef
 from agent.core.ops.lock_out_args import FinishLockOutArgs, LockOutArgs
 from agent.core.ops.message import VERBS, Op, Verb, role_suffices, signed_ms
@@ -81,14 +82,9 @@ class VoidReason(NamedTuple):
 
 
 class Rules:
-    """Authorizes the records of the admin chain, and applies them to the state.
+    """Authorizes the records of the admin chain, and applies them to the state."""
 
-    `forks` has, by node id, the sequence number at which a node wrote two conflicting records. That node's records are
-    invalid from this number on.
-    """
-
-    def __init__(self, forks: Mapping[int, int] | None = None) -> None:
-        self.forks: dict[int, int] = dict(forks or {})
+    def __init__(self) -> None:
         self._lines: dict[str, Line] = {}
 
     def fold(self, state: FoldState, event: AdminEvent, applied_ids: Container[str]) -> None:
@@ -99,11 +95,6 @@ class Rules:
         if event.defect is not None:
             raise VoidRecord(*event.defect)
         position = event.position
-        fork = self.forks.get(position.node)
-        if fork is not None and position.number >= fork:
-            raise VoidRecord(
-                "forked", f"two records {fork} by node {id_text(position.node)}; later ones are ignored"
-            )
         if event.kind == OWN:
             _apply_own_state(state, event)
         elif event.kind != RESULT:
@@ -121,7 +112,7 @@ class Rules:
         position = event.position
         for key in event.keys:
             cut = state.cuts.get(key)
-            if cut is not None and position > cut.upto and not _is_revocation_of(cut, event):
+            if cut is not None and cut.voids(position) and not _is_revocation_of(cut, event):
                 raise VoidRecord("revoked", f"the key was revoked by {cut.by}")
         if message.op_id in applied_ids:
             raise VoidRecord("op_id_reused", "an earlier command has the same id")
@@ -312,7 +303,8 @@ def _apply_spec(state: FoldState, new: Spec, base: str | None, applied_ids: Cont
     if new.confirm is not None:
         new = msgspec.structs.replace(new, before=last_confirmed)
     if old is not None:
-        if old.position.node == new.position.node and old.position.number > new.position.number:
+        # The copies of a forked feed's records, above FORK_GAP, are numbered in no particular order.
+        if old.position.node == new.position.node and new.position.number < old.position.number < FORK_GAP:
             # The record numbers show that `new` was written first: the writer's clock was set back, and `old`
             # has no `after` stamp. Only add it to the history.
             state.specs = (*state.specs[:-1], new, *state.specs[-1:])

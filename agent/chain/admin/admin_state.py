@@ -49,6 +49,10 @@ class Revocation(msgspec.Struct, frozen=True):
     held: Grant | None = None
     """The grant that the key had before it was revoked."""
 
+    def voids(self, position: Position) -> bool:
+        """Returns True if a record is after the cutoff. Its number doesn't count, because a fork changes it."""
+        return position._replace(number=self.upto.number) > self.upto
+
 
 class Drain(msgspec.Struct, frozen=True):
     at_ms: int
@@ -212,8 +216,6 @@ class AdminState(msgspec.Struct, frozen=True):
     roster: dict[str, Grant] = {}
     cuts: dict[str, Revocation] = {}
     spec: Spec | None = None
-    forks: dict[int, int] = {}
-    """Forked feeds by node, with the record number at which each is frozen."""
     unseen: dict[str, str] = {}
     """Conflicting specs: maps the op id of a spec to that of a replacement whose author hadn't seen it."""
     acks: dict[str, Acked] = {}

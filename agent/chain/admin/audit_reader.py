@@ -34,7 +34,7 @@ from agent.chain.journal.journal_log import JournalLog
 from agent.chain.record import Record, decode
 from agent.chain.replication.feed_reader import StoredRecord
 from agent.chain.replication.feed_store import FeedStore
-from agent.chain.verify import NODE_CHAIN, NUMBER_MAX
+from agent.chain.verify import NODE_CHAIN
 from agent.core.api.audit import AuditPage, AuditRecord
 from agent.core.ops.message import VERBS
 from discovery.bounded_dict import BoundedDict
@@ -106,6 +106,7 @@ class AuditReader:
         self._signers = BoundedDict[bytes, str | None](SIGNERS_MAX)
         self._authority_check = self._admin.fold.authority_check()
         self._mark = ReadMark()
+        self._replaced = self._admin.reader.replaced_count()
         self._read: dict[tuple[str, int], int] = {}
         """Last record number that was read of each journal."""
         self._local_index = AuditIndex()
@@ -233,16 +234,15 @@ class AuditReader:
         """
         if stored.record.kind != RESULT:
             return sort_key(stored)
-        node = node_id(stored.writer)
-        if sort_key(stored) and stored.record.id < self._authority_check.forks.get(node, NUMBER_MAX):
-            self._index.add_result(node, stored.record.body or {})
+        if sort_key(stored):
+            self._index.add_result(node_id(stored.writer), stored.record.body or {})
         return None
 
     def _is_outdated(self, sort_keys: Sequence[SortKey]) -> bool:
-        """Returns True if the revocations or forks have changed, or a new record sorts before an indexed record."""
+        """Returns True after a revocation or a fork, or if a new record sorts before an indexed record."""
         fold = self._admin.fold
         check = self._authority_check
-        if check.cuts != fold.state.cuts or check.forks != fold.forks:
+        if check.cuts != fold.state.cuts or self._replaced != self._admin.reader.replaced_count():
             return True
         return bool(sort_keys) and position_of(sort_keys[0]) <= check.end
 

@@ -34,7 +34,8 @@ class StoredCheckpoint(msgspec.Struct, frozen=True):
     """The on-disk form of a checkpoint.
 
     `of` is its `checkpoint_key`. `read` has the newest record read from each writer. `again` has the ranges (writer,
-    first, last) that the checkpoint excludes, and that must be read again.
+    first, last) that the checkpoint excludes, and that must be read again. `replaced` is the reader's
+    `replaced_count` at that time.
     """
 
     of: bytes
@@ -42,6 +43,7 @@ class StoredCheckpoint(msgspec.Struct, frozen=True):
     checkpoint: Checkpoint
     read: list[tuple[bytes, RecordRef]]
     again: list[tuple[bytes, int, int]] = []
+    replaced: int = 0
 
     def read_mark(self) -> ReadMark:
         """Returns the progress of a reader that continues from this checkpoint."""
@@ -69,7 +71,7 @@ class CheckpointStore:
                 yield saved
 
     async def store(
-        self, checkpoint: Checkpoint, mark: ReadMark, excluded: list[tuple[bytes, int, int]]
+        self, checkpoint: Checkpoint, mark: ReadMark, excluded: list[tuple[bytes, int, int]], replaced: int
     ) -> bool:
         """Writes a checkpoint to disk, together with the read progress `mark`. Returns False if writing fails.
 
@@ -80,7 +82,7 @@ class CheckpointStore:
         # The lowest set bit selects the slot, so each slot is overwritten half as often as the previous one.
         slot = min((serial & -serial).bit_length(), CHECKPOINT_SLOTS) - 1
         saved = StoredCheckpoint(
-            self._key, serial, checkpoint, list(mark.read.items()), [*mark.gap_spans(), *excluded]
+            self._key, serial, checkpoint, list(mark.read.items()), [*mark.gap_spans(), *excluded], replaced
         )
         with log_and_ignore(logger, "storing a checkpoint", Refused):
             await self._store.write_note(f"{NOTE_PREFIX} {slot}", msgspec.msgpack.encode(saved))

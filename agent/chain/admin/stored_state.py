@@ -16,7 +16,7 @@ async def read_stored_state(path: Path, identity: Identity, mesh: str, genesis: 
     store = FeedStore(path, identity, mesh, read_only=True)
     try:
         reader = AdminReader(store, mesh)
-        fold = AdminFold(genesis, forks=reader.forks())
+        fold = AdminFold(genesis)
         sort_keys = await reader.sort_keys(ReadMark(), reader.heads())
         fold.add([event async for _, event in reader.in_order(sort_keys) if event.defect is None])
         return fold.advance()

@@ -49,6 +49,9 @@ class FeedPuller:
         """Fetches the member's newer records, and returns how many were stored. `heads` are the member's feed heads."""
         added = 0
         remote = {head.writer: head for head in heads}
+        for head in heads:
+            if not self._store.is_consistent_with(chain, head.writer, head.link):
+                await self._locate_fork(member, chain, head)
         outdated = [head.writer for head in heads if self.lacks(chain, head)]
         while outdated:
             batch = outdated[:REQUESTS_PER_FRAME]
@@ -59,7 +62,7 @@ class FeedPuller:
                 result, response = await self._fetch(member, pull)
                 added += result.added
                 for writer in {*result.diverged, *response.diverged} & set(batch):
-                    await self._locate_fork(member, chain, writer)
+                    await self._locate_fork(member, chain, remote[writer])
                 has_progressed = any(self._store.head_of(chain, writer) != link for writer, link in before)
                 batch = [writer for writer in batch if has_progressed and self.lacks(chain, remote[writer])]
         return added
@@ -69,13 +72,8 @@ class FeedPuller:
         local = self._store.heads(chain).get(remote.writer)
         if local is None:
             return True
-        if remote.fork is not None and (local.fork is None or remote.fork < local.fork):
-            return True
-        if local.fork is not None:
-            return False
-        if remote.link.id == local.link.id:
-            return remote.link.hash != local.link.hash
-        return remote.link.id > local.link.id
+        is_new_fork = remote.fork is not None and (local.fork is None or remote.fork < local.fork)
+        return is_new_fork or remote.link.id > local.link.id
 
     async def _fetch(self, member: Peer, request: PullRequest) -> tuple[MergeResult, PullResponse]:
         """Sends one pull request and stores the records. Returns (the store's result, the member's response)."""
@@ -86,27 +84,28 @@ class FeedPuller:
         self._on_stored(chain, runs)
         return result, response
 
-    async def _locate_fork(self, member: Peer, chain: str, writer: bytes) -> None:
+    async def _locate_fork(self, member: Peer, chain: str, remote_head: Head) -> None:
         """Finds the first record at which the member's copy of a feed differs, and fetches it as proof of the fork."""
         logger.debug("chain %s: differs at node %016x, locating the fork", chain, member.id)
-        last = min(self._store.head_of(chain, writer).id, 2**40)
-        while last > 0:
+        writer = remote_head.writer
+        fork = None
+        last = min(self._store.head_of(chain, writer).id, remote_head.link.id)
+        while last := self._store.newest_number(chain, writer, upto=last):
             first = max(1, last - feed_server.TRACE_RECORDS + 1)
             trace = TraceRequest(chain=chain, writer=writer, first=first, last=last)
             response = await self._call(member, CHAIN_TRACE, trace, CALL_TIMEOUT_S)
-            remote = dict(response.hashes)
             local = dict(self._store.hashes(chain, writer, first, last))
-            shared = local.keys() & remote.keys()
-            fork = min((number for number in shared if local[number] != remote[number]), default=None)
-
-            # If the first record of this range differs too, the fork may be in an earlier range.
-            if fork is not None and (fork > first or first == 1):
-                pull = PullRequest(chain=chain, spans=[(writer, [(fork, fork)])])
-                await self._fetch(member, pull)
-                return
-            if not remote or (shared and fork is None):
-                return
+            shared = [link for link in response.hashes if link.id in local]
+            differing = [
+                link.id for link in shared if not self._store.is_consistent_with(chain, writer, link)
+            ]
+            fork = min(differing, default=fork)
+            # Equal records have equal predecessors, so the fork isn't in an earlier range.
+            if any(local[link.id] == link.hash for link in shared):
+                break
             last = first - 1
+        if fork is not None:
+            await self._fetch(member, PullRequest(chain=chain, spans=[(writer, [(fork, fork)])]))
 
     async def repair(self, member: Peer, chain: str) -> int:
         """Fetches missing records from a member and returns how many it had."""

@@ -18,7 +18,17 @@ from agent.chain.record import Record, decode, is_readable, record_hash
 from agent.chain.replication import feed_tables
 from agent.chain.replication.feed_tables import SELECT_CONTAINING, SELECT_RECORDS, record_number, row_key
 from agent.chain.sqlite_file import CACHE_PRAGMA, is_damaged, read_only_uri
-from agent.chain.verify import Feed, Head, RecordRef, RecordRun, Row, Span, feed_genesis_hash
+from agent.chain.verify import (
+    NUMBER_MAX,
+    Feed,
+    Head,
+    RecordRef,
+    RecordRun,
+    Row,
+    Span,
+    feed_genesis_hash,
+    in_spans,
+)
 from discovery.bounded_dict import BoundedDict
 from discovery.error_log import log_and_ignore
 from discovery.errors import RemoteError
@@ -114,16 +124,25 @@ class FeedReader:
         """Returns the feeds with a known fork."""
         return [feed for feed in list(self._feeds.values()) if feed.fork is not None]
 
+    def unmerged_feeds(self) -> list[Feed]:
+        """Returns the feeds with records that their writer has yet to copy after a fork."""
+        feeds = list(self._feeds.values())
+        return [
+            feed for feed in feeds if not feed.is_journal and (feed.fork is not None or feed.has_stranded)
+        ]
+
+    def unmerged_runs(self, feed: Feed, limit_bytes: int) -> list[RecordRun]:
+        """Returns the proof of a feed's fork and the first stranded records, for the feed's writer."""
+        spans = [(max(first, feed.base.id + 1), last) for first, last in feed.abandoned]
+        proof = RecordRun(feed.writer, feed.base, forks=self._fork_proof(feed))
+        return [proof, *self.fetch_spans(feed.chain, feed.writer, spans, limit_bytes)]
+
     @staticmethod
     def fork_problem(feed: Feed) -> str:
-        """Returns the user-facing message about a forked feed, including the fix."""
-        fix = "give the node a new key with `qd rekey`"
-        if feed.is_journal:
-            fix = "that node recovers automatically within a minute"
+        """Returns the user-facing message about a forked feed."""
         return (
-            f"chain {feed.chain}, records of {id_text(feed.node)}: two records {feed.fork}; later "
-            f"ones are ignored: two hosts use the same key, or a disk was restored from an old "
-            f"copy; {fix}"
+            f"chain {feed.chain}, records of {id_text(feed.node)}: two records {feed.fork}, because a disk was "
+            f"restored from an old copy or two hosts use the same key; that node recovers within a minute"
         )
 
     def missing_count(self, feed: Feed) -> int:
@@ -166,16 +185,20 @@ class FeedReader:
             # Retention has deleted the records up to `feed.base`, so a batch can start no earlier.
             is_pruned = request.after.id < feed.base.id
             after = feed.base if is_pruned else request.after
-            if not is_pruned and after.id <= feed.head.id and not self._is_consistent_with(feed, after):
+            if (
+                not is_pruned
+                and after.id <= feed.head.id
+                and not self.is_consistent_with(chain, feed.writer, after)
+            ):
                 diverged.append(request.writer)
             if bytes_left <= 0:
                 return FetchResult(runs, diverged, more=True)
 
-            # If two different records have the number `feed.fork`, send both as proof, and nothing later.
             proof = self._fork_proof(feed)
-            last = feed.head.id if feed.fork is None else min(feed.head.id, feed.fork - 1)
+            # The other node may be on another branch, where it would stop at this node's stranded records.
+            skipped = next((last for first, last in feed.abandoned if first <= after.id <= last), after.id)
             rows, holes, has_more = collect_rows(
-                self._rows(feed, after.id + 1, last), after.id + 1, bytes_left
+                self._rows(feed, skipped + 1, feed.head.id), after.id + 1, bytes_left
             )
             if rows or proof or is_pruned:
                 runs.append(RecordRun(request.writer, after, rows, holes, proof, cut=is_pruned))
@@ -245,6 +268,21 @@ class FeedReader:
         """Returns the newest `count` records of a feed, oldest first."""
         return list(self.records(chain, writer, max(0, self.head_of(chain, writer).id - count)))
 
+    def newest_number(self, chain: str, writer: bytes, *, upto: int = NUMBER_MAX, skip: int = 0) -> int:
+        """Returns the highest stored number up to `upto`, ignoring the newest `skip` records, or 0 if there is none.
+
+        Subtraction can't tell, because a writer may skip millions of numbers.
+        """
+        feed = self._feeds.get((chain, writer))
+        if feed is None:
+            return 0
+        sql = "SELECT id FROM records WHERE id BETWEEN ? AND ? ORDER BY id DESC LIMIT 1 OFFSET ?"
+        span = (row_key(feed.id, 0), row_key(feed.id, min(upto, feed.head.id)))
+        with log_and_ignore(logger, "finding a record number", sqlite3.Error):
+            for (key,) in self._connection().execute(sql, (*span, skip)).fetchall():
+                return record_number(key)
+        return 0
+
     def count(self, feed: Feed) -> int:
         """Returns how many records of a feed (one writer's part of a chain) are stored.
 
@@ -256,22 +294,25 @@ class FeedReader:
         span = (row_key(feed.id, feed.base.id + 1), row_key(feed.id, feed.head.id))
         with log_and_ignore(logger, "counting records", sqlite3.Error):
             sql = "SELECT count(*) FROM records WHERE id BETWEEN ? AND ?"
-            return int(self._reader.execute(sql, span).fetchone()[0])
+            return int(self._connection().execute(sql, span).fetchone()[0])
         return 0
 
     def _fork_proof(self, feed: Feed) -> list[Row]:
         with log_and_ignore(logger, "reading the proof of a fork", sqlite3.Error):
-            return feed_tables.fork_rows(self._reader, feed.id) if feed.fork is not None else []
+            return feed_tables.fork_rows(self._connection(), feed.id) if feed.fork is not None else []
         return []
 
     def read_note(self, key: str) -> bytes | None:
         """Returns the value that `write_note` stored, or None if it is missing or altered."""
         with log_and_ignore(logger, "reading a note", sqlite3.Error):
-            return feed_tables.read_note(self._reader, key)
+            return feed_tables.read_note(self._connection(), key)
         return None
 
-    def _is_consistent_with(self, feed: Feed, link: RecordRef) -> bool:
-        """Returns False if the stored record numbered `link.id` has a hash other than `link.hash`."""
+    def is_consistent_with(self, chain: str, writer: bytes, link: RecordRef) -> bool:
+        """Returns False if `link` shows a fork: the stored record with its number has another hash."""
+        feed = self._feeds.get((chain, writer))
+        if feed is None or in_spans(link.id, feed.abandoned):
+            return True
         if link.id == feed.head.id:
             return link.hash == feed.head.hash
         if link.id == feed.base.id:
@@ -291,13 +332,11 @@ class FeedReader:
         filters = [containing] if containing else []
         while first <= last:
             try:
-                if self._reader_outdated:
-                    self._reader.close()
-                    self._reader = self._read_connection()
-                    self._reader_outdated = False
-                rows = self._reader.execute(
-                    sql, (row_key(feed.id, first), row_key(feed.id, last), *filters, READ_ROWS)
-                ).fetchall()
+                rows = (
+                    self._connection()
+                    .execute(sql, (row_key(feed.id, first), row_key(feed.id, last), *filters, READ_ROWS))
+                    .fetchall()
+                )
             except sqlite3.Error as error:
                 logger.debug("chain %s: reading failed: %s", feed.chain, type(error).__name__)
                 self.counters["read_failed"] += 1
@@ -312,6 +351,13 @@ class FeedReader:
             if len(rows) < READ_ROWS:
                 return
             first = record_number(rows[-1][0]) + 1
+
+    def _connection(self) -> sqlite3.Connection:
+        if self._reader_outdated:
+            self._reader.close()
+            self._reader = self._read_connection()
+            self._reader_outdated = False
+        return self._reader
 
     def _read_connection(self) -> sqlite3.Connection:
         uri = read_only_uri(self.path) if self._read_only else f"{self.path.absolute().as_uri()}?mode=ro"

@@ -12,7 +12,7 @@ Stored records aren't trusted either. Each row has a checksum, which is verified
 is moved aside, and its readable rows are copied to a new one.
 
 If the head of this node's own feed was lost, `append` refuses until other members have been queried and
-`confirm_own_head` is called. Otherwise the node could reuse a record number, which would freeze its feed for ever.
+`confirm_own_head` is called. Otherwise the node could reuse a record number, which would fork its feed.
 """
 
 from __future__ import annotations
@@ -60,8 +60,8 @@ class FeedStore(FeedWriter):
         """Appends a record to this node's own feed of a chain. If `durable`, the record is on disk when this
         returns.
 
-        Raises Refused `journal_full` (nothing changed), `feed_forked` or `unsettled`. Raises LocalError if the body
-        can't be encoded.
+        Raises Refused `journal_full` (nothing changed) or `unsettled`. Raises LocalError if the body can't
+        be encoded.
         """
         links = await self.append_all(chain, [Draft(kind, body, disposition, at_ms)], durable=durable)
         return links[-1]

@@ -30,9 +30,9 @@ from agent.chain.verify import (
     RecordRef,
     Row,
     Span,
+    abandoned_span,
     feed_genesis_hash,
-    resolves_fork,
-    subtract_span,
+    with_abandoned,
 )
 from discovery.error_log import log_and_ignore
 from discovery.errors import RemoteError
@@ -69,6 +69,7 @@ class _Ends(msgspec.Struct, array_like=True):
     base: RecordRef
     head: RecordRef
     fork: int | None
+    replaced: int = 0
 
 
 def row_key(feed: int, number: int) -> int:
@@ -98,7 +99,7 @@ def _feed_sum(feed: int, chain: str, writer: bytes, ends: bytes) -> bytes:
 
 
 def put_feed(db: sqlite3.Connection, feed: Feed) -> None:
-    ends = msgspec.msgpack.encode(_Ends(feed.base, feed.head, feed.fork))
+    ends = msgspec.msgpack.encode(_Ends(feed.base, feed.head, feed.fork, feed.replaced))
     row_checksum = _feed_sum(feed.id, feed.chain, feed.writer, ends)
     db.execute(PUT_FEED, (feed.id, feed.chain, feed.writer, ends, row_checksum))
 
@@ -124,17 +125,15 @@ def fork_rows(db: sqlite3.Connection, feed: int) -> list[Row]:
         return []
 
 
-def resumed_at(db: sqlite3.Connection, feed: Feed) -> int:
-    """Returns the number of the last stored record that resolved a fork in a journal; 0 if there is none.
-
-    A fork is two different records with the same number.
-    """
-    if not feed.is_journal:
-        return 0
-    span = (row_key(feed.id, 0), row_key(feed.id, NUMBER_MAX))
-    rows = db.execute(SELECT_CONTAINING, (*span, FORKED.encode(), -1))  # -1 means no limit
-    records = (decode(row[1]) for row in rows if is_intact(row) and is_readable(row[1]))
-    return max((record.id for record in records if resolves_fork(record)), default=0)
+def read_records(db: sqlite3.Connection, feed: Feed, span: Span, containing: bytes = b"") -> Iterator[Record]:
+    """Yields the intact, readable records of a feed in a range of numbers."""
+    first, last = span
+    no_limit = -1
+    for row in db.execute(
+        SELECT_CONTAINING, (row_key(feed.id, first), row_key(feed.id, last), containing, no_limit)
+    ):
+        if is_intact(row) and is_readable(row[1]):
+            yield decode(row[1])
 
 
 def put_note(db: sqlite3.Connection, key: str, value: bytes) -> None:
@@ -219,7 +218,8 @@ def load(db: sqlite3.Connection, mesh: str) -> tuple[list[Feed], list[tuple[str 
             ends = _ends_from_records(db, feed_id, mesh, chain, writer)
             if ends is None:
                 continue
-        feeds.append(_with_size_and_holes(db, Feed(feed_id, chain, writer, ends.base, ends.head, ends.fork)))
+        feed = Feed(feed_id, chain, writer, ends.base, ends.head, ends.fork, replaced=ends.replaced)
+        feeds.append(with_size_and_holes(db, feed))
     return feeds, problems
 
 
@@ -270,8 +270,8 @@ def _ends_from_records(
     return _Ends(base, RecordRef(record_number(newest_key), record_hash(newest_blob)), fork)
 
 
-def _with_size_and_holes(db: sqlite3.Connection, feed: Feed) -> Feed:
-    """Returns a copy of `feed` with its size in bytes and its missing record numbers, read from the database."""
+def with_size_and_holes(db: sqlite3.Connection, feed: Feed) -> Feed:
+    """Returns a copy of `feed` with its size in bytes, and its missing and abandoned numbers, from the database."""
     span = (row_key(feed.id, feed.base.id + 1), row_key(feed.id, feed.head.id))
     count, size = db.execute(
         "SELECT count(*), coalesce(sum(length(blob) + length(sig)), 0) FROM records WHERE id BETWEEN ? AND ?",
@@ -286,10 +286,13 @@ def _with_size_and_holes(db: sqlite3.Connection, feed: Feed) -> Feed:
             previous = record_number(key)
         if previous < feed.head.id:
             holes.append((previous + 1, feed.head.id))
-    if holes:
-        # Don't refill holes below a resolved fork: other nodes may have records of the other branch there.
-        holes = subtract_span(holes, (0, resumed_at(db, feed)))
-    return msgspec.structs.replace(feed, holes=tuple(holes), bytes=size)
+    feed = msgspec.structs.replace(feed, holes=tuple(holes), bytes=size)
+    if not holes and not feed.is_journal:  # only a journal's marker may skip no number
+        return feed
+    markers = read_records(db, feed, (feed.base.id + 1, feed.head.id), FORKED.encode())
+    feed = with_abandoned(feed, filter(None, map(abandoned_span, markers)))
+    stranded = (record for span in feed.abandoned for record in read_records(db, feed, span))
+    return msgspec.structs.replace(feed, has_stranded=not feed.is_journal and any(stranded))
 
 
 def check_records(

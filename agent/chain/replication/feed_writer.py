@@ -22,22 +22,25 @@ from agent.chain.record import (
     record_hash,
     sign,
 )
-from agent.chain.replication import feed_tables
+from agent.chain.replication import feed_tables, forks
 from agent.chain.replication.feed_reader import FeedReader
 from agent.chain.replication.feed_tables import record_number, row_key
 from agent.chain.replication.group_commit import GroupCommit, Job, call_on_loop
 from agent.chain.replication.retention import records_to_drop
 from agent.chain.sqlite_file import ChainFile, NewerFormat, is_damaged, move_aside
 from agent.chain.verify import (
+    FORK_GAP,
     NUMBER_MAX,
     Feed,
     Head,
     RecordRef,
     RecordRun,
     Verdict,
+    abandoned_span,
     feed_genesis_hash,
     unused_number,
     verify_run,
+    with_abandoned,
 )
 from agent.process.event_log import wall_ms
 from discovery.error_log import log_and_ignore, log_error
@@ -270,12 +273,6 @@ class FeedWriter(FeedReader):
 
     def _append(self, chain: str, drafts: Sequence[Draft]) -> list[RecordRef]:
         feed = self._feed(chain, self.pub)
-        if feed.fork is not None:
-            raise Refused(
-                "feed_forked",
-                f"chain {chain}: this node's feed has two different records {feed.fork}; give the "
-                f"node a new key with `qd rekey`",
-            )
         if not self.knows_own_head(chain):
             raise Refused(
                 "unsettled",
@@ -283,15 +280,17 @@ class FeedWriter(FeedReader):
                 f"nodes; try again",
             )
 
+        if feed.head.id < self._lost_upto:
+            # Skip all numbers that the lost file may have used, and declare the gap.
+            gap = {"first": feed.head.id + 1, "last": self._lost_upto, "reason": LOST_FILE_TEXT}
+            return self._write_own(feed, [Draft(DAMAGE_KIND, gap), *drafts], self._lost_upto)[1:]
+        return self._write_own(feed, drafts, feed.head.id)
+
+    def _write_own(self, feed: Feed, drafts: Sequence[Draft], after: int) -> list[RecordRef]:
+        """Signs and stores records of this node's feed, numbered from `after` + 1."""
         links: list[RecordRef] = []
         rows = []
-        head = feed.head
-        count = len(drafts)
-        if head.id < self._lost_upto:
-            # Skip all numbers that the lost file may have used, and declare the gap.
-            gap = {"first": head.id + 1, "last": self._lost_upto, "reason": LOST_FILE_TEXT}
-            drafts = [Draft(DAMAGE_KIND, gap), *drafts]
-            head = RecordRef(self._lost_upto, head.hash)
+        head = RecordRef(after, feed.head.hash)
         for draft in drafts:
             record = Record(
                 id=head.id + 1,
@@ -309,11 +308,32 @@ class FeedWriter(FeedReader):
             rows.append((record.id, blob, sign(digest, self._identity.sign), record.emitted_at_ms))
             head = RecordRef(record.id, digest)
             links.append(head)
+            if (abandoned := abandoned_span(record)) is not None:
+                feed = with_abandoned(feed, [abandoned])
 
         feed_tables.put_rows(self._file.db, feed.id, rows)
         size = sum(len(blob) + len(sig) for _, blob, sig, _ in rows)
         self._put_feed(msgspec.structs.replace(feed, head=head, bytes=feed.bytes + size))
-        return links[-count:]
+        return links
+
+    def _merge_branches(self, chain: str, run: RecordRun) -> None:
+        """Ends a fork of this node's feed, and copies its stranded records, including those in `run`."""
+        db = self._file.db
+        feed = self._feed(chain, self.pub)
+        if feed.fork is None and not feed.abandoned:
+            return
+        received = list(forks.signed_records(run))
+        if feed.fork is not None:
+            highest = max([feed.head.id, *(record.id for record in received)])
+            last = max(highest + FORK_GAP, unused_number(self._now_ms()))
+            self._write_own(feed, [Draft(DAMAGE_KIND, forks.marker_body(db, feed, feed.fork, last))], last)
+            feed = self._feed(chain, self.pub)
+        # The copy of another branch's marker can strand further records.
+        while records := forks.records_to_copy(db, feed, received):
+            copies = [Draft(each.kind, each.body, each.disposition, each.emitted_at_ms) for each in records]
+            self._write_own(feed, copies, feed.head.id)
+            self.counters["own_returned"] += 1
+            feed = self._feed(chain, self.pub)
 
     def _merge(self, chain: str, runs: Sequence[RecordRun]) -> MergeResult:
         result = MergeResult({})
@@ -321,8 +341,7 @@ class FeedWriter(FeedReader):
             feed = self._feed(chain, run.writer)
             db = self._file.db
             read_row = partial(feed_tables.read_row, db, feed)
-            resumed_at = partial(feed_tables.resumed_at, db, feed)
-            verdict = verify_run(feed, run, read_row, verify, resumed_at)
+            verdict = verify_run(feed, run, read_row, verify)
             self._report_verdict(chain, feed, verdict, result)
 
             updated = verdict.feed
@@ -334,6 +353,10 @@ class FeedWriter(FeedReader):
                 feed_tables.put_fork(db, feed.id, verdict.fork)
             if updated != feed:
                 self._put_feed(updated)
+            if not feed.is_journal:
+                if run.writer == self.pub:
+                    self._merge_branches(chain, run)
+                updated = self._delete_copied(chain, run.writer)
 
             result.added += len(verdict.rows)
             if run.writer == self.pub and verdict.rows:
@@ -343,6 +366,13 @@ class FeedWriter(FeedReader):
             for number in verdict.damaged:
                 self._quarantine(chain, run.writer, number, "its bytes don't fit the writer's signature")
         return result
+
+    def _delete_copied(self, chain: str, writer: bytes) -> Feed:
+        feed = self._feed(chain, writer)
+        updated = forks.delete_copied(self._file.db, feed)
+        if updated != feed:
+            self._put_feed(updated)
+        return updated
 
     def _report_verdict(self, chain: str, feed: Feed, verdict: Verdict, result: MergeResult) -> None:
         subject = f"chain {chain}, records of {id_text(feed.node)}"

@@ -19,7 +19,7 @@ from agent.chain.replication.feed_reader import (
     vector_checksum,
     wire_size,
 )
-from agent.chain.verify import Feed, Head, RecordRef, RecordRun, Span, resolves_fork, subtract_span
+from agent.chain.verify import Feed, Head, RecordRef, RecordRun, Span, abandoned_span, subtract_span
 from discovery.error_log import log_and_ignore
 from discovery.errors import RemoteError
 from discovery.identity import verify
@@ -70,7 +70,7 @@ class JournalFeed:
         """
         if self._resumed_at is None:
             records = self._journal.newest_of([DAMAGE_KIND], DAMAGE_RECORDS_READ)
-            self._resumed_at = max((record.id for record in records if resolves_fork(record)), default=0)
+            self._resumed_at = max((record.id for record in records if abandoned_span(record)), default=0)
         return self._resumed_at if self._resumed_at > self._journal.base.id else 0
 
     def is_foreign(self, link: RecordRef) -> bool:

@@ -5,8 +5,8 @@ node that lacks records pulls them (`FeedPuller`). `FeedStore` verifies each rec
 
 A commit returns when the record is on disk locally and on one other member, if any is present. Before its first
 commit, a process fetches the head of its own feed from other members ("settling"). This prevents a node that was
-restored from an old disk image from reusing record numbers. The journal can't wait for that, so it is resumed above
-the records of its replicas instead.
+restored from an old disk image from reusing record numbers. If no member can be reached, the feed may fork, and
+`forks` merges its branches. The journal never waits, and is resumed above the records of its replicas.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ from agent.chain.replication.feed_server import ADMIN, REQUESTS_PER_FRAME, FeedS
 from agent.chain.replication.feed_store import FeedStore
 from agent.chain.replication.journal_feed import JournalFeed
 from agent.chain.replication.store_upkeep import StoreUpkeep
-from agent.chain.verify import NODE_CHAIN, Head, RecordRef, RecordRun
+from agent.chain.verify import NODE_CHAIN, Feed, Head, RecordRef, RecordRun, in_spans
 from agent.process.event_log import wall_ms
 from agent.process.tasks import PEER_ERRORS, report_failure
 from agent.process.ticker import longer_when_idle, tick, tick_or_event
@@ -119,13 +119,14 @@ class Replicator(FeedServer):
         """Pushes that failed; the next tick repeats them."""
         self._has_work = asyncio.Event()
         """Set when the next tick is due within TICK_S."""
-        self._waiting: list[tuple[str, int, asyncio.Future[int]]] = []
+        self._waiting: list[tuple[str, int, asyncio.Future[None]]] = []
         """The commits that await a confirmation, as (chain, record number, future)."""
         self._own_head_fetched: set[str] = set()
         self._settled_at: dict[str, float] = {}
         self._settling: dict[str, asyncio.Task[None]] = {}
         self._pushing: dict[tuple[int, str], asyncio.Task[None]] = {}
         self._syncing: dict[tuple[int, str], asyncio.Task[Any]] = {}
+        self._merging: dict[tuple[int, str], asyncio.Task[None]] = {}
         self._present: set[int] = set()
         self._last_announced: tuple[RecordRef, list[int]] | None = None
         self._journal_holders: list[Peer] | None = None
@@ -165,11 +166,10 @@ class Replicator(FeedServer):
         if not others:
             return CommitResult(link, stamp, "local")
 
-        confirmed: asyncio.Future[int] = asyncio.get_running_loop().create_future()
+        confirmed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._waiting.append((chain, link.id, confirmed))
         self.push(chain)
-        for node in self.confirmed_by(chain, link.id):
-            self._confirm(chain, node, link.id)
+        self._wake_confirmed(chain)
         try:
             async with asyncio.timeout(timeout_s):
                 await confirmed
@@ -183,7 +183,14 @@ class Replicator(FeedServer):
 
     def confirmed_by(self, chain: str, number: int) -> list[int]:
         """Returns the members that have confirmed a record of this node's feed."""
-        return [node for (node, name), acked in self._acked.items() if name == chain and acked.id >= number]
+        feed = self.store.feeds_by_writer(chain).get(self.store.pub)
+        abandoned = feed.abandoned if feed else ()
+        return [
+            node
+            for (node, name), acked in self._acked.items()
+            # A member whose newest record has an abandoned number may be on another branch.
+            if name == chain and acked.id >= number and not in_spans(acked.id, abandoned)
+        ]
 
     def push(self, chain: str) -> None:
         """Sends this node's new records of a chain to its replicas, in the background."""
@@ -245,16 +252,26 @@ class Replicator(FeedServer):
             newly_acked = member_head.link
             if journal is not None:
                 newly_acked = await self._journal_start(member, journal, member_head)
+            elif self._is_foreign(chain, newly_acked):
+                # The member has records that this node has lost. The push is repeated once they have arrived.
+                self._acked.pop(key, None)
+                self.sync_soon(member, chain)
+                return
             is_stuck = key in self._acked and newly_acked.id <= self._acked[key].id
             self._acked[key] = newly_acked
-            self._confirm(chain, member.id, newly_acked.id)
-            # After a fork (two records with one number) the member rejects later records. Only a journal recovers.
-            is_frozen = member_head.fork is not None and journal is None
-            if is_stuck or is_frozen:
+            self._wake_confirmed(chain)
+            if is_stuck:
                 logger.debug(
                     "chain %s: node %016x accepts no records after %d", chain, member.id, newly_acked.id
                 )
                 return
+
+    def _is_foreign(self, chain: str, link: RecordRef) -> bool:
+        """Returns True if `link` refers to a record of this node that isn't in its own feed."""
+        pub = self.store.pub
+        return link.id > self.store.head_of(chain, pub).id or not self.store.is_consistent_with(
+            chain, pub, link
+        )
 
     async def _journal_start(self, member: Peer, journal: JournalFeed, remote: Head) -> RecordRef:
         """Returns the record after which to continue sending the journal to a replica.
@@ -278,10 +295,10 @@ class Replicator(FeedServer):
             return RecordRef(journal.resumed_at() - 1, bytes(32))
         return remote.link
 
-    def _confirm(self, chain: str, node: int, number: int) -> None:
-        for name, awaited_number, future in self._waiting:
-            if name == chain and awaited_number <= number and not future.done():
-                future.set_result(node)
+    def _wake_confirmed(self, chain: str) -> None:
+        for name, number, future in self._waiting:
+            if name == chain and not future.done() and self.confirmed_by(chain, number):
+                future.set_result(None)
 
     def _is_settle_due(self, chain: str) -> bool:
         """Returns True if other members must be queried now for the newest record that this node wrote to a chain.
@@ -422,7 +439,7 @@ class Replicator(FeedServer):
 
         A later commit to the chain first fetches this node's own head again.
         """
-        transfers = [*self._pushing.items(), *self._syncing.items()]
+        transfers = [*self._pushing.items(), *self._syncing.items(), *self._merging.items()]
         running = [task for (_, name), task in transfers if name == chain]
         for task in running:
             task.cancel()
@@ -447,9 +464,13 @@ class Replicator(FeedServer):
             after = page[-1].writer
 
     def _on_runs_stored(self, chain: str, runs: Sequence[RecordRun]) -> None:
-        """Overrides the hook for received records, to advance the hybrid logical clock to their newest timestamp."""
+        """Advances the hybrid logical clock to the newest timestamp of received records, and follows up on forks."""
         if chain.startswith(NODE_CHAIN):
             return
+        if any(run.writer == self.store.pub for run in runs):
+            self.push(chain)  # the store may have merged a fork
+        if self.store.unmerged_feeds():
+            self._has_work.set()
         for run in runs:
             if run.rows:
                 for stored in self.store.tail(chain, run.writer, 1):
@@ -527,6 +548,10 @@ class Replicator(FeedServer):
             else:
                 self._failed_pushes.discard((node, chain))
         self._push_journal()
+        for feed in self.store.unmerged_feeds():
+            key = (feed.node, feed.chain)
+            if not _is_running(self._merging, key):
+                self._spawn(self._merging, key, self._return_to_writer(feed))
 
         now = time.monotonic()
         if now - self._repaired_at >= REPAIR_INTERVAL_S:
@@ -534,11 +559,25 @@ class Replicator(FeedServer):
             self._repair()
         await self.upkeep.run_due()
 
+    async def _return_to_writer(self, feed: Feed) -> None:
+        """Sends the records of a forked feed to its writer, which merges the branches, and fetches the result."""
+        writer = self._present_peers().get(feed.node)
+        runs = self.store.unmerged_runs(feed, feed_server.PULL_BYTES)
+        # This merges a fork of the node's own feed, and otherwise deletes the records whose copies are already here.
+        await self.store.merge(feed.chain, runs[:1], durable=True)
+        if feed.node == self._me:
+            self.push(feed.chain)
+        elif writer is not None:
+            await self._call(writer, CHAIN_PUSH, PushRequest(chain=feed.chain, parcels=runs), CALL_TIMEOUT_S)
+            await self.sync(writer, feed.chain)
+
     def _on_members_changed(self, present: set[int]) -> None:
         """Syncs chains with neighbours that have joined, and discards the acknowledgements of departed members."""
         joined = present - self._present
         if joined:
             self._has_rejoined = 2 * len(joined) > len(present)
+            if self._has_rejoined:
+                self._own_head_fetched.clear()  # a snapshot of a running machine restores this process too
             chains = {ADMIN, *self._replicated_chains()}
             for neighbour in self._new_neighbours(joined, present):
                 for chain in chains:
@@ -638,7 +677,8 @@ class Replicator(FeedServer):
         if self._journal_push_timer is not None:
             self._journal_push_timer.cancel()
             self._journal_push_timer = None
-        tasks = [*self._pushing.values(), *self._syncing.values(), *self._settling.values()]
+        tables = (self._pushing, self._syncing, self._merging, self._settling)
+        tasks = [task for table in tables for task in table.values()]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)

@@ -79,7 +79,7 @@ class Authority:
         """
         revocations = self._state().cuts
         for revocation in filter(None, map(revocations.get, fingerprints_of(key))):
-            if position is not None and revocation.held is not None and position <= revocation.upto:
+            if position is not None and revocation.held is not None and not revocation.voids(position):
                 return match_operator(
                     [self._parse_grant(revocation.held)], key, LoginSource.ALREADY_CHECKED, issued_at_ms
                 )

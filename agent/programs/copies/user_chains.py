@@ -28,7 +28,7 @@ from typing import NamedTuple
 import msgspec
 
 from agent.chain.hlc import Position, Stamp, parse_stamp
-from agent.chain.record import Record, decode
+from agent.chain.record import DAMAGE_KIND, Record, decode
 from agent.chain.replication import rendezvous
 from agent.chain.replication.feed_server import ADMIN, Peer
 from agent.chain.replication.replicator import CommitResult, Replicator
@@ -565,9 +565,12 @@ class UserChains:
         """
         positions: list[_RecordPosition] = []
         for feed in self._store.feeds(name):
-            after = cursors.get(feed.writer, 0 if limit is None else max(0, feed.head.id - limit))
-            if after < feed.head.id:
-                for stored in self._store.records(name, feed.writer, after):
+            after = cursors.get(feed.writer, 0)
+            if limit is not None:
+                # The marker of each fork isn't listed, so it doesn't count towards the limit.
+                after = self._store.newest_number(name, feed.writer, skip=limit + len(feed.abandoned))
+            for stored in self._store.records(name, feed.writer, after):
+                if stored.record.kind != DAMAGE_KIND:
                     positions.append(_RecordPosition(_position_of(stored.record, feed.writer), feed.writer))
             cursors[feed.writer] = feed.head.id
             await asyncio.sleep(0)

@@ -123,7 +123,7 @@ def test_any_way_to_come_and_any_restart_gives_the_state_of_a_fold_from_the_begi
                 await chain.load()
         now_ms = LATER
         state = await chain.catch_up()
-        wanted, verdicts = scratch(seed, None)
+        wanted, verdicts = scratch(seed)
         assert state == wanted and chain.state() == wanted
         reported = dict(verdicts)
         by_position = {event.position: reported[event.digest] for event in history(seed)}

@@ -18,6 +18,7 @@ from agent.chain.admin.admin_record import OP, OWN, RESULT, AdminEvent, own_body
 from agent.chain.admin.admin_rules import check_verbs
 from agent.chain.admin.admin_state import AdminState, Planned, Revocation, genesis_roster, parse_grant
 from agent.chain.hlc import Position, Stamp, stamp_after
+from agent.chain.verify import FORK_GAP
 from agent.core.ops.message import VERBS, Verb, build_op, new_ulid
 from discovery.errors import LocalError
 from discovery.identity import Identity, id_text
@@ -291,16 +292,10 @@ def test_key_that_revokes_itself_is_in_the_roster_no_more_whatever_it_makes_void
         assert fingerprint(OPS2) not in fold.state.roster and fingerprint(OPS2) in fold.state.cuts
 
 
-def test_forked_feed_counts_up_to_the_fork_and_is_shown() -> None:
-    events = [drain(1, 1, target=B), drain(2, 2, target=C), drain(3, 3, target=A)]
-    fold = folded(events)
-    fold.add_fork(A.id, 2)
-    state = fold.advance()
-    assert set(state.nodes) == {id_text(B.id)}
-    assert verdicts(fold) == [None, "forked", "forked"]
-    assert state.forks == {A.id: 2}
-    fold.add_fork(A.id, 3)
-    assert fold.advance().forks == {A.id: 2}
+def test_last_valid_record_of_a_revoked_key_stays_valid_under_the_number_of_its_copy() -> None:
+    kept = drain(1, 10, OPS2, B)
+    copy = msgspec.structs.replace(kept, position=kept.position._replace(number=FORK_GAP + 2))
+    assert verdicts(folded([copy, revoke(3, 30, OPS2, place(kept), OPS1)])) == [None, None]
 
 
 def test_same_op_committed_by_two_nodes_counts_once() -> None:
@@ -518,13 +513,12 @@ def lively(seed: int) -> tuple[Made, ...]:
 
 
 @cache
-def scratch(seed: int, fork: tuple[int, int] | None) -> tuple[AdminState, list[tuple[bytes, str | None]]]:
+def scratch(seed: int) -> tuple[AdminState, list[tuple[bytes, str | None]]]:
     """By the rule itself: all records in order, and from the beginning again with each cut that is made."""
     events = sorted(history(seed), key=lambda e: (e.position, e.digest))
-    forks = dict([fork]) if fork else {}
     cuts: dict[str, Revocation] = {}
     while True:
-        judge = AuthorityCheck(GENESIS, cuts, forks)
+        judge = AuthorityCheck(GENESIS, cuts)
         verdicts = []
         for each in events:
             verdicts.append((each.digest, judge.void_reason(each)))
@@ -532,7 +526,7 @@ def scratch(seed: int, fork: tuple[int, int] | None) -> tuple[AdminState, list[t
                 break
         else:
             now = judge.state
-            state = AdminState(now.nodes, now.roster, now.cuts, now.spec, forks, now.unseen, specs=now.specs)
+            state = AdminState(now.nodes, now.roster, now.cuts, now.spec, now.unseen, specs=now.specs)
             return state, verdicts
         cuts = dict(judge.state.cuts)
 
@@ -542,26 +536,20 @@ def scratch(seed: int, fork: tuple[int, int] | None) -> tuple[AdminState, list[t
     seed=st.integers(0, 24),
     order=st.randoms(use_true_random=False),
     every=st.integers(1, 9),
-    forked=st.booleans(),
 )
 def test_any_order_and_delay_gives_the_same_state_and_verdicts(
-    seed: int, order: random.Random, every: int, forked: bool
+    seed: int, order: random.Random, every: int
 ) -> None:
-    fork = (B.id, 4) if forked else None
     events = list(history(seed))
     order.shuffle(events)
     fold = AdminFold(GENESIS, checkpoint_every=every)
-    forked_at = order.randrange(len(events)) if fork else -1
-    for at, each in enumerate(events):
+    for each in events:
         fold.add([each])
-        if at == forked_at:
-            assert fork is not None
-            fold.add_fork(*fork)
         if order.random() < 0.4:
             fold.advance()
     state = fold.advance()
     assert not fold.needs_refold
-    assert (state, [(e.digest, verdict) for e, verdict in fold.verdicts()]) == scratch(seed, fork)
+    assert (state, [(e.digest, verdict) for e, verdict in fold.verdicts()]) == scratch(seed)
 
 
 @pytest.mark.slow
@@ -570,23 +558,17 @@ def test_any_order_and_delay_gives_the_same_state_and_verdicts(
     order=st.randoms(use_true_random=False),
     every=st.integers(1, 9),
     keep=st.integers(0, 12),
-    forked=st.booleans(),
 )
 def test_fold_that_holds_few_events_gives_the_same_state_or_says_that_it_is_behind(
-    seed: int, order: random.Random, every: int, keep: int, forked: bool
+    seed: int, order: random.Random, every: int, keep: int
 ) -> None:
-    fork = (B.id, 4) if forked else None
     events = sorted(history(seed), key=lambda e: (e.position, e.digest))
     for _ in range(order.randrange(3)):
         events.append(events.pop(order.randrange(len(events))))
     fold = AdminFold(GENESIS, checkpoint_every=every)
     checkpoints: list[tuple[Checkpoint, list[AdminEvent]]] = []
-    forked_at = order.randrange(len(events)) if fork else -1
     for at, each in enumerate(events):
         fold.add([each])
-        if at == forked_at:
-            assert fork is not None
-            fold.add_fork(*fork)
         fold.advance()
         fold.trim(keep)
         if (checkpoint := fold.checkpoint()) is not None:
@@ -594,20 +576,19 @@ def test_fold_that_holds_few_events_gives_the_same_state_or_says_that_it_is_behi
             before = [e for e in events[: at + 1] if e.position <= checkpoint.end]
             assert checkpoint.count == len(before)
             checkpoints.append((checkpoint, before))
-    wanted, _ = scratch(seed, fork)
+    wanted, _ = scratch(seed)
     if not fold.needs_refold:
         assert fold.state == wanted
-    forks = dict([fork]) if fork else {}
     for checkpoint, before in checkpoints:
         if len(before) == sum(e.position <= checkpoint.end for e in events):
-            assert resumed(checkpoint, events, forks) in (None, wanted)
+            assert resumed(checkpoint, events) in (None, wanted)
 
 
-def resumed(checkpoint: Checkpoint, events: list[AdminEvent], forks: dict[int, int]) -> AdminState | None:
+def resumed(checkpoint: Checkpoint, events: list[AdminEvent]) -> AdminState | None:
     """The state of all events, folded on from a checkpoint; None where the checkpoint can't serve for that."""
     cuts: dict[str, Revocation] = {}
-    while checkpoint.fits(cuts, forks):
-        fold = AdminFold(GENESIS, base=checkpoint, cuts=cuts, forks=forks, checkpoint_every=3)
+    while checkpoint.fits(cuts):
+        fold = AdminFold(GENESIS, base=checkpoint, cuts=cuts, checkpoint_every=3)
         for each in sorted(events, key=lambda e: e.position):
             if each.position > checkpoint.end:
                 fold.add([each])
@@ -622,15 +603,15 @@ def resumed(checkpoint: Checkpoint, events: list[AdminEvent], forks: dict[int, i
 @pytest.mark.slow
 def test_same_records_come_to_the_same_state_as_ever() -> None:
     """Where this fails, the fold has changed: FOLD_VERSION goes up, and this with it."""
-    states = [scratch(seed, fork)[0] for seed in range(25) for fork in (None, (B.id, 4))]
+    states = [scratch(seed)[0] for seed in range(25)]
     reported = [(now.nodes, now.roster, now.cuts, now.spec) for now in states]
     packed = msgspec.msgpack.encode([FOLD_VERSION, reported], order="deterministic")
-    assert hashlib.sha256(packed).hexdigest()[:16] == "2c5329bd084b3106"
+    assert hashlib.sha256(packed).hexdigest()[:16] == "13f02e87e7d685ef"
 
 
 @pytest.mark.slow
 def test_histories_of_the_property_hold_revocations_that_reach_back_and_every_kind_of_void() -> None:
-    codes = [verdict and verdict.code for seed in range(25) for _, verdict in scratch(seed, None)[1]]
+    codes = [verdict and verdict.code for seed in range(25) for _, verdict in scratch(seed)[1]]
     assert {
         None,
         "revoked",
@@ -654,17 +635,6 @@ def test_late_record_is_folded_from_a_checkpoint_and_not_from_the_beginning() ->
 
 def test_positions_are_ordered_by_time_then_counter_then_node() -> None:
     assert Position(1, 5, 9, 1) < Position(2, 0, 0, 1) < Position(2, 1, 0, 1) < Position(2, 1, 3, 1)
-
-
-def test_fork_in_the_trimmed_records_needs_a_refold_and_voids_the_checkpoint() -> None:
-    fold = folded([drain(number, number) for number in range(1, 5)], checkpoint_every=1)
-    fold.trim(2)
-    checkpoint = fold.checkpoint()
-    assert checkpoint.fits({}, {A.id: 3})
-    assert not checkpoint.fits({}, {A.id: 2})
-    fold.add_fork(A.id, 2)
-    assert fold.needs_refold
-    assert fold.checkpoint() is None
 
 
 def test_maintenance_state_that_is_not_a_string_is_void() -> None:

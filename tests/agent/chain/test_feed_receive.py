@@ -1,4 +1,4 @@
-"""Records that others give are taken only where their writer signed them, and a feed with two of a number is frozen."""
+"""Records that others give are taken only where their writer signed them."""
 
 from __future__ import annotations
 
@@ -15,8 +15,7 @@ from hypothesis import strategies as st
 from agent.chain import record
 from agent.chain.record import DISPATCHED, Record, encode, record_hash, sign
 from agent.chain.replication.feed_reader import FetchRequest
-from agent.chain.replication.feed_writer import Draft
-from agent.chain.verify import Feed, Head, RecordRef, RecordRun, feed_genesis_hash, verify_run
+from agent.chain.verify import Feed, RecordRef, RecordRun, feed_genesis_hash, verify_run
 from discovery.errors import Refused
 from discovery.identity import Identity, id_text, verify
 from tests.agent.chain.feed_stores import ME, MESH, OTHER, copied, filled, numbers, opened
@@ -125,44 +124,6 @@ def test_own_records_of_another_version_stay_for_who_reads_them_and_are_a_hole_t
             assert numbers(replica) == numbers(store) == [1, 2, 3, 4, 5] and replica.missing() == []
         async with opened(path) as store:
             assert store.problems == []
-
-    asyncio.run(scenario())
-
-
-def test_forked_feed_is_frozen_at_the_fork_on_both_sides_and_for_those_who_hear_later(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        await filled(tmp_path / "one.db", 5)
-        for name in ("one.db-wal", "one.db-shm"):
-            (tmp_path / name).unlink(missing_ok=True)
-        (tmp_path / "two.db").write_bytes((tmp_path / "one.db").read_bytes())
-        async with (
-            opened(tmp_path / "one.db") as one,
-            opened(tmp_path / "two.db") as two,
-            opened(tmp_path / "a.db", OTHER) as a,
-            opened(tmp_path / "b.db", OTHER) as b,
-        ):
-            await one.append_all("admin", [Draft("x", {"side": 1}), Draft("x", {"side": 1})])
-            await two.append_all("admin", [Draft("x", {"side": 2})])
-            await copied(one, a)
-            await copied(two, b)
-            row = two.fetch_spans("admin", ME.pub, [(6, 6)], 10**6)
-            taken = await a.merge("admin", row, durable=False)
-            assert taken.heads[ME.pub].fork == 6
-            assert "two records 6; later ones are ignored" in a.fork_problem(a.forked_feeds()[0])
-            assert a.heads("admin")[ME.pub].fork == 6
-            given = a.fetch("admin", [FetchRequest(ME.pub, b.head_of("admin", ME.pub))], 10**6)
-            assert given.diverged == [] or given.runs[0].forks
-            await b.merge("admin", given.runs, durable=False)
-            assert b.heads("admin")[ME.pub].fork == 6
-            await one.merge("admin", given.runs, durable=False)
-            with pytest.raises(Refused) as refused:
-                await one.append("admin", "x")
-            assert refused.value.code == "feed_forked"
-        async with opened(tmp_path / "a.db", OTHER) as a, opened(tmp_path / "c.db", OTHER) as c:
-            assert a.heads("admin")[ME.pub].fork == 6
-            await copied(a, c)
-            assert numbers(c) == [1, 2, 3, 4, 5]
-            assert c.heads("admin")[ME.pub] == Head(ME.pub, c.head_of("admin", ME.pub), 6)
 
     asyncio.run(scenario())
 

@@ -226,7 +226,7 @@ def test_node_set_back_to_an_old_disk_takes_up_its_own_later_records(tmp_path: P
     asyncio.run(scenario())
 
 
-def test_fork_is_traced_frozen_and_told_to_everybody(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fork_is_traced_and_told_to_everybody(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(feed_server, "TRACE_RECORDS", 4)
 
     async def scenario() -> None:
@@ -251,10 +251,8 @@ def test_fork_is_traced_frozen_and_told_to_everybody(tmp_path: Path, monkeypatch
                 await async_wait_until(lambda: not any(n.replicas._syncing for n in nodes), step_s=0.005)
             for node in nodes:
                 assert node.store.heads(ADMIN)[NODES[4].pub].fork == 6
-                assert node.admin.state().forks == {NODES[4].id: 6}
                 assert any(
-                    "two records 6; later ones are ignored" in node.store.fork_problem(f)
-                    for f in node.store.forked_feeds()
+                    "two records 6, because" in node.store.fork_problem(f) for f in node.store.forked_feeds()
                 )
             await clone.close()
             net.nodes[NODES[4].id] = forked
