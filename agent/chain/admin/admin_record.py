@@ -163,20 +163,14 @@ def _read_op(common: dict[str, Any], body: dict[str, Any], node: int, mesh: str,
     signature = body.get("signature")
     if not isinstance(message, bytes) or not isinstance(signature, str):
         raise Refused("malformed", "no signed message in it")
-    signer = _signer_without_check(signature) if checked else None
-    signer = signer or sshsig.verify(message, signature, NAMESPACE)
-
+    signer = read_signer(message, signature, checked=checked)
     op = decode_op(message)
     _check_matches_record(op, common, body, node, mesh)
-
-    keys: tuple[str, ...] = (signer.fingerprint,)
-    if signer.certificate is not None:
-        keys += (Certificate.parse(signer.certificate).ca.fingerprint,)
     return AdminEvent(
         **common,
         targets=(op.message.target,),
         fingerprint=signer.fingerprint,
-        keys=keys,
+        keys=signer_fingerprints(signer),
         signer=signer.blob,
         flags=signer.flags,
         op=op,
@@ -203,6 +197,19 @@ def _check_matches_record(op: Op, common: dict[str, Any], body: dict[str, Any], 
         has_signed_spec = isinstance(content, bytes) and hashlib.sha256(content).hexdigest() == op.args.sha256
         if not has_signed_spec:
             raise Refused("malformed", "its spec differs from the one that was signed")
+
+
+def read_signer(message: bytes, signature: str, *, checked: bool) -> sshsig.SignerKey:
+    """Returns the key that signed an op. Verifies the signature unless it was `checked` earlier, and raises Refused."""
+    signer = _signer_without_check(signature) if checked else None
+    return signer or sshsig.verify(message, signature, NAMESPACE)
+
+
+def signer_fingerprints(signer: sshsig.SignerKey) -> tuple[str, ...]:
+    """Returns the fingerprint of a signing key and, for a certificate, that of its CA."""
+    if signer.certificate is None:
+        return (signer.fingerprint,)
+    return signer.fingerprint, Certificate.parse(signer.certificate).ca.fingerprint
 
 
 def _signer_without_check(armored: str) -> sshsig.SignerKey | None:

@@ -33,8 +33,8 @@ from agent.chain.admin.secrets import Contact, Secret, limit_problem
 from agent.chain.admin.windows import WINDOW, WindowRecord, window_id
 from agent.chain.hlc import FUTURE_MAX_MS, Position
 from agent.chain.verify import FORK_GAP
+from agent.core.ops.access_args import FinishLockOutArgs, LockOutArgs
 from agent.core.ops.job_args import JobArgs, JobRef
-from agent.core.ops.lock_out_args import FinishLockOutArgs, LockOutArgs
 from agent.core.ops.message import VERBS, Op, Verb, role_suffices, signed_ms
 from agent.core.ops.op_args import Ack, ApplySpec, Forget, ForgetMesh, Revoke, Service
 from agent.core.ops.op_args import Grant as GrantLine

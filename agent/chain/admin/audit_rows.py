@@ -24,8 +24,8 @@ from agent.chain.journal.effects import EFFECT_KIND, effect_key
 from agent.chain.record import Record
 from agent.core.api.audit import AuditRecord
 from agent.core.lists.list_spec import Row
+from agent.core.ops.access_args import Admit, LockOutArgs, Remove
 from agent.core.ops.job_args import JobArgs, JobRef
-from agent.core.ops.lock_out_args import LockOutArgs
 from agent.core.ops.message import NAMESPACE, is_op_id, signed_ms
 from agent.core.ops.op_args import Ack, Args, Chains, ForgetMesh, Grant, Revoke, Silence
 from agent.core.ops.order_args import OrderArgs, OrderRef
@@ -261,6 +261,10 @@ def _subject(args: Args) -> str:
                 return f"role {grant.role} for {grant.comment} ({grant.fingerprint})"
         case Revoke():
             return args.fingerprint
+        case Admit():
+            return some_names([node.name for node in args.nodes])
+        case Remove():
+            return some_names(args.nodes)
         case LockOutArgs():
             stolen = f"{some_names(args.stolen)} stolen, " if args.stolen else ""
             return f"{stolen}keeping {counted(len(args.hosts), 'host')}"

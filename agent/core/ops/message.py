@@ -15,9 +15,9 @@ from typing import Annotated, Any, TypeVar
 import msgspec
 from msgspec import Meta
 
+from agent.core.ops.access_args import Admit, ClaimName, FinishLockOutArgs, Invite, Join, LockOutArgs, Remove
 from agent.core.ops.exec_args import ConfirmArgs, CopyArgs, RunArgs
 from agent.core.ops.job_args import JobArgs, JobRef
-from agent.core.ops.lock_out_args import FinishLockOutArgs, LockOutArgs
 from agent.core.ops.op_args import (
     Ack,
     Append,
@@ -29,7 +29,6 @@ from agent.core.ops.op_args import (
     Forget,
     ForgetMesh,
     Grant,
-    Invite,
     NoArgs,
     Put,
     Retire,
@@ -149,6 +148,8 @@ class Verb(msgspec.Struct, frozen=True):
     """True if the op can be queued for an offline host."""
     rolling: bool = False
     """True if several targets get the op one after the other."""
+    changes_access: bool = False
+    """True if the op is a record of the access set; see `agent.chain.admin.access_set`."""
 
     @property
     def on_admin_chain(self) -> bool:
@@ -218,9 +219,19 @@ VERBS: dict[str, Verb] = {
     "job_cancel": Verb("cancel_job", "admin", "cancel", "cancelled", "a job", JobRef, title="Cancel {n}", mesh_wide=True),
     "confirm": Verb("confirm", "admin", "confirm", "confirmed", "changes on {node}", ConfirmArgs,
         own_method=True, once=True),
-    "invite": Verb("invite", "admin", "invite", "invited", "a host", Invite, once=True, changes_host=False, own_event=True),
+    "invite": Verb("invite", "admin", "invite", "invited", "a host", Invite, once=True, changes_host=False, own_event=True,
+        changes_access=True),
+    "admit": Verb("admit_nodes", "admin", "admit", "admitted", "a host", Admit,
+        mesh_wide=True, once=True, changes_access=True),
+    "remove": Verb("remove_nodes", "admin", "end", "ended", "the membership of a host", Remove,
+        mesh_wide=True, once=True, relieves_disk=True, changes_access=True),
+    "join": Verb("join", "admin", "use", "used", "an invitation", Join,
+        own_method=True, once=True, changes_host=False, changes_access=True),
+    "claim_name": Verb("claim_name", "admin", "name", "named", "an invited host", ClaimName,
+        own_method=True, once=True, changes_host=False, changes_access=True),
     "rotate_key": Verb("rotate_key", "admin", "change", "changed", "the mesh key", Retire, mesh_wide=True, once=True),
-    "lock_out": Verb("lock_out", "admin", "lock", "locked", "out a stolen machine", LockOutArgs, mesh_wide=True),
+    "lock_out": Verb("lock_out", "admin", "lock", "locked", "out a stolen machine", LockOutArgs,
+        mesh_wide=True, changes_access=True),
     "finish_lock_out": Verb("finish_lock_out", "admin", "replace", "replaced", "the mesh key after a theft",
         FinishLockOutArgs, mesh_wide=True),
     "apply": Verb("apply_spec", "admin", "apply", "applied", "a spec", ApplySpec, mesh_wide=True),
@@ -228,8 +239,10 @@ VERBS: dict[str, Verb] = {
     "remove_secret": Verb("remove_secret", "admin", "remove", "removed", "a secret", SecretRef, mesh_wide=True),
     "add_contact": Verb("add_contact", "admin", "add", "added", "a contact", AddContact, mesh_wide=True),
     "remove_contact": Verb("remove_contact", "admin", "remove", "removed", "a contact", SecretRef, mesh_wide=True),
-    "grant_operator": Verb("grant_operator", "admin", "grant", "granted", "an operator", Grant, mesh_wide=True),
-    "revoke_operator": Verb("revoke_operator", "admin", "revoke", "revoked", "an operator", Revoke, mesh_wide=True),
+    "grant_operator": Verb("grant_operator", "admin", "grant", "granted", "an operator", Grant,
+        mesh_wide=True, changes_access=True),
+    "revoke_operator": Verb("revoke_operator", "admin", "revoke", "revoked", "an operator", Revoke,
+        mesh_wide=True, changes_access=True),
 }  # fmt: skip
 """All verbs. A build may still refuse to apply one (`unsupported`)."""
 

@@ -10,9 +10,18 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta
 
+from agent.core.ops.access_args import (
+    Admit,
+    ClaimName,
+    Fingerprint,
+    FinishLockOutArgs,
+    Invite,
+    Join,
+    LockOutArgs,
+    Remove,
+)
 from agent.core.ops.exec_args import SIZE_MAX_BYTES, Confirm, ConfirmArgs, CopyArgs, RunArgs
 from agent.core.ops.job_args import JobArgs, JobRef
-from agent.core.ops.lock_out_args import FinishLockOutArgs, LockOutArgs
 from agent.core.ops.order_args import OrderArgs, OrderRef
 from agent.core.ops.secret_args import AddContact, SecretRef, SetSecret
 from agent.core.quantities import DEADLINE_MAX_MS, YEAR_MS
@@ -76,18 +85,13 @@ class Retire(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Time for which nodes still accept packets encrypted with the old mesh key."""
 
 
-class Invite(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    ttl_ms: Duration
-    """Time for which the invitation admits one host. The op omits the token, because any reader of the chain sees ops."""
-
-
 class Grant(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     line: Annotated[str, Meta(min_length=1, max_length=8192, pattern=r"^[^\x00-\x1f\x7f]+\Z")]
     """A line of `authorized_keys` that includes the role."""
 
 
 class Revoke(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    fingerprint: Annotated[str, Meta(pattern=r"^SHA256:[A-Za-z0-9+/]{43}\Z")]
+    fingerprint: Fingerprint
     last: tuple[Time, Time, Annotated[str, Meta(pattern=r"^[0-9a-f]{16}\Z")], Time] | None = None
     """Position in the admin chain of the last record that the revoked key validly signed.
 
@@ -195,6 +199,10 @@ Args = (
     | Chains
     | Retire
     | Invite
+    | Admit
+    | Remove
+    | Join
+    | ClaimName
     | Grant
     | Revoke
     | ApplySpec

@@ -107,6 +107,13 @@ class Home(msgspec.Struct, frozen=True):
     def mesh_genesis_file(self, mesh: str) -> Path:
         return self.mesh_dir(mesh) / "genesis_operators"
 
+    def mesh_access_file(self, mesh: str) -> Path:
+        return self.mesh_dir(mesh) / "access.json"
+
+    def joined_key_file(self, mesh: str) -> Path:
+        """Returns the path of the node key that `qd join` has got admitted, and that the next agent adopts."""
+        return self.mesh_dir(mesh) / "joined_ed25519"
+
     def mesh_seeds_file(self, mesh: str) -> Path:
         return self.mesh_dir(mesh) / "seeds"
 

@@ -11,9 +11,9 @@ from typing import cast
 
 from agent.chain.journal.journal import Handover
 from agent.context.node_context import NodeContext
-from agent.core.ops.lock_out_args import FinishLockOutArgs, LockOutArgs
+from agent.core.ops.access_args import FinishLockOutArgs, Invite, LockOutArgs
 from agent.core.ops.message import VERBS, Op
-from agent.core.ops.op_args import Forget, Invite, Retire
+from agent.core.ops.op_args import Forget, Retire
 from agent.core.ops.order_args import OrderArgs
 from agent.core.ops.order_op import check_order
 from agent.mesh.access.lock_out import LockOutGuard
@@ -83,6 +83,8 @@ class NodeHandlers:
             "apply",
             "grant_operator",
             "revoke_operator",
+            "admit",
+            "remove",
             "append",
             "ack",
             "silence",

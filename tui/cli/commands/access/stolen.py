@@ -16,7 +16,7 @@ from agent.core.lists.nodes import ListedNode
 from agent.core.lists.operators import OPERATORS, ListedOperator
 from agent.core.lists.secrets import SECRETS
 from agent.core.lists.specs import SPECS
-from agent.core.ops.lock_out_args import HOSTS_MAX
+from agent.core.ops.access_args import HOSTS_MAX
 from agent.mesh.admission.key_replacement import former_operator_keys, replace_client_key
 from agent.mesh.admission.rekey import local_nodes, replace_node_key
 from agent.process.event_log import wall_ms

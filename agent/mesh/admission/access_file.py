@@ -1,0 +1,86 @@
+"""Stores a mesh's access set in `access.json`, which `qd` and the agents of one configuration folder share."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterable
+
+import msgspec
+
+from agent.chain.admin.access_record import AccessRecord, read_entry
+from agent.chain.admin.access_set import AccessSet, Merge
+from agent.chain.admin.membership import InheritedMember
+from agent.mesh.admission.genesis_file import load_genesis
+from agent.process.home import Home, write_private
+from agent.process.home.own_keys import file_version
+from agent.process.system.small_files import locked_folder
+from discovery.errors import LocalError, QuarterdeckError
+
+logger = logging.getLogger(__name__)
+
+
+class _Stored(msgspec.Struct):
+    records: list[AccessRecord]
+    inherited: list[InheritedMember]
+
+
+class AccessFile:
+    """Reads and writes the file. Its signatures were verified when they arrived, so only the folder's owner may write it."""
+
+    def __init__(self, home: Home, mesh: str) -> None:
+        self._home = home
+        self._mesh = mesh
+        self.path = home.mesh_access_file(mesh)
+
+    def version(self) -> object:
+        """Returns a value that changes whenever the file does."""
+        return file_version(self.path)
+
+    def load(self) -> AccessSet | None:
+        """Returns the stored set, or None if the file is missing or damaged. Raises LocalError if it can't be opened."""
+        genesis = load_genesis(self._home, self._mesh)
+        try:
+            stored = msgspec.json.decode(self.path.read_bytes(), type=_Stored)
+            entries = [read_entry(record, self._mesh, checked=True) for record in stored.records]
+        except FileNotFoundError:
+            return None
+        except OSError as error:
+            raise LocalError(f"{self.path}: {error.strerror}; make it a file that you can read") from error
+        except (msgspec.MsgspecError, ValueError, QuarterdeckError):
+            logger.debug("mesh %s: the access file is damaged", self._mesh)
+            return None
+        return AccessSet(self._mesh, genesis, entries, stored.inherited)
+
+    def read(self) -> AccessSet:
+        """Returns the stored set. A lost set is empty, and the next exchange with a host fills it again."""
+        return self.load() or AccessSet(self._mesh, load_genesis(self._home, self._mesh))
+
+    def add(self, records: Iterable[AccessRecord]) -> Merge:
+        """Stores those of the records that the set accepts. Raises LocalError if the file can't be written."""
+        merges = []
+
+        def merged(access: AccessSet) -> AccessSet:
+            merges.append(access.merged(records))
+            return merges[0].access
+
+        self.update(merged)
+        return merges[0]
+
+    def replace(self, access: AccessSet) -> None:
+        """Overwrites the set, which drops its revocations. This is how a host changes sides after mutual revocations."""
+        self.update(lambda _: access)
+
+    def update(self, change: Callable[[AccessSet], AccessSet]) -> AccessSet:
+        """Stores and returns `change(stored set)`, while no other process can. Raises LocalError if that fails."""
+        try:
+            with locked_folder(self.path.parent):
+                old = self.read()
+                new = change(old)
+                if new is not old:
+                    stored = _Stored([entry.record for entry in new.entries], list(new.inherited))
+                    write_private(self.path, msgspec.json.encode(stored))
+        except OSError as error:
+            raise LocalError(
+                f"{self.path}: {error.strerror}; it needs a writable disk with free space"
+            ) from error
+        return new
