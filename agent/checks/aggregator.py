@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
+from agent.checks.heartbeat_hosts import expected_hosts, update_expected
 from agent.checks.heartbeat_verdict import HeartbeatHistory, evaluate_heartbeat
 from agent.checks.history import CONCLUSIVE_STATES, History
 from agent.checks.outage_events import OutageEvents
@@ -18,11 +19,10 @@ from agent.checks.pauses import PauseSpan, pause_at
 from agent.checks.probers import Absence, Roster, Target
 from agent.checks.removed_checks import RemovedChecks
 from agent.checks.reports import CommandResult, Probed, Runs, Verdict
-from agent.checks.verdict import FRESH_PERIODS, evaluate_results
+from agent.checks.verdict import FRESH_PERIODS, evaluate_each_host, evaluate_results
 from agent.core.lists.checks import COMMAND, DISABLED, DOWN, PARTIAL, PENDING, UNKNOWN, UP
 from agent.core.ops.endpoint import parse_check_url
 from agent.process.masking import Source, mask
-from agent.spec.check_rules import COUNT
 from agent.spec.spec_file import CheckSpec
 from discovery.wording import some_names
 
@@ -143,8 +143,15 @@ class Aggregator:
         """Names of the checks that were added or changed since the last full save to disk."""
         self.changes = 0
         """Counts the changes to check histories, so that the caller can detect when to save."""
+        self._acked_ms: Mapping[str, int] = {}
         self.settled_s = -inf
         """Monotonic time until which reports from some hosts may still be missing."""
+
+    def set_acks(self, acked_ms: Mapping[str, int]) -> None:
+        """Stores when the firing alert of each check was acknowledged, by check name."""
+        self._acked_ms = acked_ms
+        for name in acked_ms:
+            self._mark_due(name)
 
     def set_roster(self, roster: Roster, now_s: float) -> None:
         """Applies a change of the mesh's members, and records which hosts went offline or came back."""
@@ -409,20 +416,41 @@ class Aggregator:
             return Verdict(UNKNOWN, WAITING) if history.state else Verdict(PENDING)
 
         if status.results:
-            results_by_host = [(hosts[timed.host].name, timed.result) for timed in status.results]
-            by_name = target.is_name and not target.endpoint.is_dns_query
-            # `history.failed` has the hosts that saw the current outage, and is cleared once recovery is confirmed.
-            was_down = history.state == DOWN or bool(history.failed)
-            verdict = evaluate_results(results_by_host, was_down=was_down, by_name=by_name)
+            verdict = self._evaluate_results(status, target)
         else:
             verdict = self._without_results(status, max_age_s, now)
-        self._follow_outage(status, verdict.state)
+        self._follow_outage(status, target, verdict.state)
         # Hosts that saw the check fail and have sent no new result leave a recovery unconfirmed.
         if status.awaited:
             names = some_names(sorted(hosts[key].name for key in status.awaited))
             parts = verdict.reason, f"no new result from {names}, where it last failed"
             verdict = verdict._replace(reason="; ".join(filter(None, parts)))
-        return verdict._replace(hosts=status.owners)
+        return verdict._replace(hosts=verdict.hosts or status.owners)
+
+    def _evaluate_results(self, status: CheckStatus, target: Target) -> Verdict:
+        """Returns the state of a URL check that has fresh results, and records which hosts have reached the target."""
+        hosts = self.roster.hosts
+        history = status.history
+        results = [(hosts[timed.host].name, timed.result) for timed in status.results]
+        if target.is_per_host:
+            failing = {
+                timed.host for timed in status.results if timed.result.counts and timed.result.is_failing
+            }
+            return evaluate_each_host(results)._replace(
+                hosts=tuple(sorted(failing.intersection(status.owners)))
+            )
+        if not status.good_hosts <= history.reached:
+            history.reached |= status.good_hosts
+            self._note_change(status.check.name)
+        return evaluate_results(
+            results,
+            # `history.failed` has the hosts that saw the current outage, and is cleared once recovery is confirmed.
+            was_down=history.state == DOWN or bool(history.failed),
+            by_name=target.is_name and not target.endpoint.is_dns_query,
+            never_reached={
+                hosts[timed.host].name for timed in status.results if timed.host not in history.reached
+            },
+        )
 
     def _select_results(
         self, status: CheckStatus, target: Target, fresh_s: float, now: Now
@@ -439,7 +467,7 @@ class Aggregator:
         chosen = [timed for timed in fresh if timed.host in status.probers]
         is_complete = len(chosen) == len(status.probers)
         is_warming_up = any(timed.result.is_first for timed in chosen)
-        if chosen and is_complete and not is_warming_up:
+        if chosen and (target.is_per_host or (is_complete and not is_warming_up)):
             return chosen, is_complete
         # During a handover the previous probers still count, so that the state doesn't flap.
         return fresh, is_complete
@@ -456,11 +484,11 @@ class Aggregator:
             status.answer = answer
             status.answer_s = now.s
 
-    def _follow_outage(self, status: CheckStatus, state: str) -> None:
+    def _follow_outage(self, status: CheckStatus, target: Target, state: str) -> None:
         """Tracks in `history.failed` the hosts whose probes failed in a check's outage, until recovery is confirmed."""
         history = status.history
         failed = status.history.failed
-        status.awaited = self._awaited(status, state) if state in (UP, PARTIAL) else ()
+        status.awaited = self._awaited(status, target, state) if state in (UP, PARTIAL) else ()
         if state == DOWN:
             failing = {timed.host for timed in status.results if timed.result.is_failing}
             failed = sorted(failing.union(failed) - status.good_hosts)
@@ -470,7 +498,7 @@ class Aggregator:
             history.failed = failed
             self._note_change(status.check.name)
 
-    def _awaited(self, status: CheckStatus, state: str) -> tuple[str, ...]:
+    def _awaited(self, status: CheckStatus, target: Target, state: str) -> tuple[str, ...]:
         """Returns the ids of the hosts whose next probe result is needed to confirm that a check has recovered.
 
         These are the hosts whose probes failed during the outage, and that are now offline or have yet to report.
@@ -479,9 +507,11 @@ class Aggregator:
         hosts = self.roster.hosts
         failed = status.history.failed
         succeeding = status.good_hosts
-        if not succeeding.isdisjoint(failed):
+        if target.is_per_host:
+            failed = [key for key in failed if key in status.owners and key not in succeeding]
+        elif not succeeding.isdisjoint(failed):
             return ()  # a host that saw the outage now succeeds
-        if state == UP and len(succeeding) >= (status.check.count or COUNT):
+        if state == UP and len(succeeding) >= target.count:
             return ()  # a full set of other hosts succeeds
         # A provisional result (`is_first`), such as that of a host's first probe, doesn't count.
         reported_hosts = {timed.host for timed in status.results if not timed.result.is_first}
@@ -520,7 +550,8 @@ class Aggregator:
         runs = self.runs_of(check)
         names = {key: hosts[key].name for key in (*runs, *required) if key in hosts}
         moved_ms = history.moves.get(_schedule_checksum(check), 0)
-        past = HeartbeatHistory(history.known_ms, moved_ms, was_down=history.state == DOWN)
+        expected = self._expected_hosts(status, runs, now)
+        past = HeartbeatHistory(history.known_ms, moved_ms, history.state == DOWN, expected, history.failed)
         verdict = evaluate_heartbeat(check, runs, names, required, past, now.ms)
         durations_ms = [each.took_ms for each in runs.values() if each.ok and each.took_ms is not None]
         status.took_ms = _median(durations_ms)
@@ -533,7 +564,28 @@ class Aggregator:
             if status.verdict.state in CONCLUSIVE_STATES:
                 return status.verdict
             return Verdict(UNKNOWN, WAITING)
+        history.failed = sorted(expected.keys() & verdict.hosts) if verdict.state == DOWN else []
         return self._with_hint(verdict, check)
+
+    def _expected_hosts(self, status: CheckStatus, runs: Mapping[str, Runs], now: Now) -> dict[str, int]:
+        """Returns the ids of the hosts that a heartbeat without `on` expects, each with the Unix time since which."""
+        check = status.check
+        history = status.history
+        if check.on.strip() or check.token:
+            return {}
+        online_ms = {}
+        for key in runs:
+            absence = self.absences.get(key)
+            if not self.roster.hosts[key].present:
+                online_ms[key] = now.ms
+            elif absence is not None and absence.back_s <= now.s:
+                online_ms[key] = now.ms - round((now.s - absence.back_s) * 1000)
+        before = expected_hosts(history).keys()
+        update_expected(check, history, runs, online_ms, self._acked_ms.get(check.name), now.ms)
+        expected = expected_hosts(history)
+        if expected.keys() != before:
+            self._note_change(check.name)
+        return {key: ms for key, ms in expected.items() if key in runs}
 
     def _required_hosts(self, status: CheckStatus, now: Now) -> dict[str, int]:
         """Returns the ids of the hosts that must report a heartbeat, each with the Unix time since which it must.
@@ -586,10 +638,13 @@ def _history_for(check: CheckSpec, old: CheckStatus | None, now: Now) -> History
         history.stamp = stamp
         history.known_ms = now.ms
         history.certificate = None
+        history.reached = frozenset()
     if (old.check.url, old.check.on) != (check.url, check.on):
         history.failed = []  # the hosts that saw the outage may never probe that target again
     if check.url is None and _schedule_checksum(old.check) != _schedule_checksum(check):
         history.moves = {_schedule_checksum(check): now.ms}
+    if old.check.on != check.on:
+        history.released |= {key: max(ms, now.ms) for key, ms in history.expected.items()}
     if check.enabled and not old.check.enabled:
         _resume(history, check, now)
     return history

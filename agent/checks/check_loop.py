@@ -7,7 +7,7 @@ import asyncio
 import ipaddress
 import logging
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from math import inf
 from typing import TYPE_CHECKING
 
@@ -104,6 +104,11 @@ class CheckLoop:
         self.node.set_checks(checks, now())
         self._whole_due_s = time.monotonic() + WHOLE_FIRST_S
         self._wake.set()
+
+    def set_acks(self, acked_ms: Mapping[str, int]) -> None:
+        self.node.aggregator.set_acks(acked_ms)
+        if acked_ms:
+            self._wake.set()
 
     def members_changed(self) -> None:
         if not self._hosts_changed:

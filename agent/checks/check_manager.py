@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Collection
+from collections.abc import Collection, Iterable, Mapping
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -41,6 +41,8 @@ from discovery.rpc import Empty
 from discovery.swim import Swim
 
 if TYPE_CHECKING:
+    from agent.alerts.records.alert_record import Alert
+    from agent.chain.admin.admin_state import Acked
     from agent.checks.check_methods import CheckMethods
     from agent.checks.heartbeat_inbox import HeartbeatInbox
     from agent.checks.own_commands import OwnCommands
@@ -137,6 +139,15 @@ class CheckManager:
         """Returns the errors that keep this host from receiving heartbeats: an unreadable spool folder, or bad tokens."""
         of_spool = [] if self._inbox is None else self._inbox.spool.unread()
         return of_spool + ([] if self.pings is None else self.pings.unread())
+
+    def set_acks(self, firing: Iterable[Alert], acks: Mapping[str, Acked]) -> None:
+        """Passes on which checks have an acknowledged alert. That ends the wait for a heartbeat's silent hosts."""
+        if self._running is None:
+            return
+        of_checks = (alert for alert in firing if alert.row == f"{self._context.mesh}/{alert.subject}")
+        self._running.loop.set_acks(
+            {alert.subject: acks[alert.id].at_ms for alert in of_checks if alert.id in acks}
+        )
 
     def members_changed(self) -> None:
         if self._running is not None:

@@ -14,6 +14,7 @@ import msgspec
 
 from agent.checks.aggregator import SETTLE_S, SWEEP_S, Aggregator, Now, TimedResult
 from agent.checks.check_rows import check_rows
+from agent.checks.heartbeat_hosts import with_streak
 from agent.checks.history import History
 from agent.checks.host_outages import HostOutages
 from agent.checks.outage_events import OutageEvent, OutageEvents
@@ -21,9 +22,9 @@ from agent.checks.outbox import VIEW, Item, Outbox, Update
 from agent.checks.own_probes import OwnProbes
 from agent.checks.probers import Absence, Host, Owners, Roster, Target
 from agent.checks.reports import HostView, Runs
-from agent.core.lists.checks import DOWN, UNKNOWN, ListedCheck
+from agent.core.lists.checks import ListedCheck
 from agent.core.lists.listing import Query
-from agent.spec.check_rules import COUNT, every_ms
+from agent.spec.check_rules import every_ms
 from agent.spec.spec_file import CheckSpec
 from discovery.bounded_dict import BoundedDict
 
@@ -51,7 +52,6 @@ class Stored(msgspec.Struct, omit_defaults=True):
     histories: dict[str, History] = {}
     runs: dict[str, dict[str, Runs]] = {}
     views: dict[str, HostView] = {}
-    down_commands: frozenset[str] = frozenset()
 
 
 class Work(NamedTuple):
@@ -81,9 +81,6 @@ class CheckNode:
         self.own = OwnProbes()
         self.commands: OwnCommands | None = None
         """None until this host has a command check to run."""
-        self._down_commands = frozenset[str]()
-        """Names of the command checks whose last run on this host was down, not counting possible crashes. Saved to
-        disk, so that a restart doesn't turn a crash into a recovery."""
         self.views: dict[str, HostView] = {}
         self.is_aggregator = False
         self.has_wrong_clock = False
@@ -105,7 +102,6 @@ class CheckNode:
 
     def set_checks(self, checks: Iterable[CheckSpec], now: Now) -> None:
         self.aggregator.set_checks(checks, now)
-        self._down_commands = self._down_commands.intersection(self.aggregator.statuses)
         self._outboxes.clear()  # resend all: peers may have dropped data that arrived before their spec
         self._prune_due_s = now.s + SWEEP_S
         self._plan_again(now.s)
@@ -155,7 +151,7 @@ class CheckNode:
         If a membership change leaves the summary equal, the checks needn't be assigned again. That is the usual case in
         a large mesh.
         """
-        selections = sorted({(target.check.on, target.check.count or COUNT) for target in self._targets()})
+        selections = sorted({(target.check.on, target.count) for target in self._targets()})
         pools = [
             roster.candidates(*each) if roster.may_probe(self._me, *each) else None for each in selections
         ]
@@ -198,7 +194,7 @@ class CheckNode:
         The default hosts may probe the checks that have no `on` selector. They exchange network information only with
         each other and with the aggregators, so other hosts don't need their ids.
         """
-        counts = [t.check.count or COUNT for t in self._targets() if not t.check.on.strip()]
+        counts = [t.count for t in self._targets() if not t.check.on.strip()]
         pool = {host.key for host in self.aggregator.roster.pool("", max(counts))} if counts else set()
         return pool if self._me in pool else set()
 
@@ -244,8 +240,10 @@ class CheckNode:
             self.aggregator.put_history(name, history, now)
 
     def put_own_runs(self, name: str, runs: Runs, now: Now) -> None:
-        if runs.ended_at_ms != self.aggregator.runs.get(name, {}).get(self._me, Runs()).ended_at_ms:
+        held = self.aggregator.runs.get(name, {}).get(self._me, Runs())
+        if runs.ended_at_ms != held.ended_at_ms:
             self._reported.add(name)
+            runs = with_streak(self.aggregator.statuses[name].check, held, runs)
         self.aggregator.put_runs(name, self._me, runs, first_hand=True)
         self._queue_for_aggregators(("runs", name, self._me), now.s)
 
@@ -255,23 +253,12 @@ class CheckNode:
         A state change is sent at once. Other results are delayed briefly, so that several can share a message.
         """
         assert self.commands is not None
-        if outcome is not None and outcome.may_have_crashed and check.name in self._down_commands:
-            # As a warning, this run would resolve the alert without any evidence of a recovery.
-            logger.debug("check %s: a possible crash after `down` counts as unknown", check.name)
-            outcome = outcome._replace(state=UNKNOWN)
         result = self.commands.finish(check.name, outcome, now_s)
-        if outcome is None or result is None:
+        if result is None:
             return
-        if not outcome.may_have_crashed:
-            self._remember_down(check.name, is_down=outcome.state == DOWN)
         self.aggregator.put_command_result(check.name, self._me, result, now_s)
         wait_s = min(SEND_WITHIN_S, every_ms(check) / 1000 / 4) if result.since_ms else 0.0
         self._queue_for_aggregators(("command", check.name, ""), now_s + wait_s)
-
-    def _remember_down(self, name: str, *, is_down: bool) -> None:
-        before = self._down_commands
-        self._down_commands = before | {name} if is_down else before - {name}
-        self.has_unsaved_runs |= self._down_commands != before
 
     def _queue_for_aggregators(self, item: Item, due_s: float) -> None:
         for outbox in self._outboxes.values():
@@ -283,9 +270,7 @@ class CheckNode:
     def _own_targets(self) -> list[Target]:
         """Returns the checks that this host may be chosen to probe."""
         may_probe = cache(partial(self.aggregator.roster.may_probe, self._me))
-        return [
-            target for target in self._targets() if may_probe(target.check.on, target.check.count or COUNT)
-        ]
+        return [target for target in self._targets() if may_probe(target.check.on, target.count)]
 
     def _needs_lookup(self) -> bool:
         view = self.views.get(self._me)
@@ -467,7 +452,6 @@ class CheckNode:
             for host, runs in by_host.items():
                 self.aggregator.put_runs(name, host, runs, first_hand=False)
         self.views = stored.views | self.views
-        self._down_commands = stored.down_commands
 
     def stored(self, *, whole: bool, now: Now) -> Stored:
         """Returns the data to save: everything if `whole`, else the job runs and the histories changed since the last
@@ -480,7 +464,7 @@ class CheckNode:
         for name, history in aggregator.removed.histories.items():
             if whole or name in aggregator.unsaved:
                 histories[name] = history
-        return Stored(histories, aggregator.runs, self.views if whole else {}, self._down_commands)
+        return Stored(histories, aggregator.runs, self.views if whole else {})
 
 
 def _unprobed_owners(check: CheckSpec, roster: Roster, owners: Owners) -> tuple[str, ...]:

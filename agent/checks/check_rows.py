@@ -227,9 +227,11 @@ def _time_in_state_ms(status: CheckStatus, now: Now) -> int:
 
 
 def _is_monitoring_lost(status: CheckStatus, away: list[Host]) -> bool:
-    """Returns True if a check's state was known before, and is now unexpectedly unknown."""
-    if status.verdict.state != UNKNOWN or not status.history.state or status.verdict.reason == WAITING:
+    """Returns True if a check's state is unexpectedly unknown."""
+    if status.verdict.state != UNKNOWN or status.verdict.reason == WAITING:
         return False
+    if status.target is None and not status.history.state:
+        return False  # A heartbeat without a first run is down once its grace time has passed.
     if {timed.result.detail for timed in status.results} == {PING_NEEDS_GRANT}:
         return False  # Each of these hosts has the monitoring gap `ping`, and knows whether it could ping before.
     # Workstations, and servers in planned maintenance, are expected to be offline.
@@ -257,7 +259,8 @@ def _group(status: CheckStatus) -> str | None:
     target = status.target
     if target is None:
         return None
-    return status.owners[0] if status.owners else f"{target.endpoint.host}:{target.endpoint.port}"
+    hosts = status.verdict.hosts or status.owners
+    return hosts[0] if hosts else f"{target.endpoint.host}:{target.endpoint.port}"
 
 
 def _group_sizes(aggregator: Aggregator) -> Counter[str | None]:

@@ -38,6 +38,7 @@ READ_PAUSE_S = 0.01
 """Pause after reading up to BURST_BYTES, so that a flood of output blocks the command and not the agent."""
 KILL_WAITS_S = (0.05, 0.25, 1.0)
 """Delays between the tests of whether killed processes have ended."""
+TRACEBACK = b"Traceback (most recent call last):"
 _STATES: dict[int | None, str] = {0: UP, 1: WARNING, 2: DOWN, 3: UNKNOWN}
 
 
@@ -86,10 +87,9 @@ class CommandRunner:
                 took_ms = round((time.monotonic() - started_s) * 1000, 1)
             finally:
                 killed = await child.kill_with_descendants(mark)
-            if end is not None and end.status == 1 and stdout.is_blank() and not stderr.is_blank():
-                # Status 1 means a warning, but with output only on stderr, a script has probably crashed.
+            if end is not None and end.status == 1 and _has_crashed(stdout, stderr):
                 # An interpreter prints its error last, after the stack trace.
-                return Outcome(WARNING, stderr.last_line(), took_ms, may_have_crashed=True)
+                return Outcome(UNKNOWN, stderr.last_line(), took_ms)
             line = stdout.first_line() or stderr.first_line()
 
         if end is not None and end.status in _STATES:
@@ -165,6 +165,10 @@ class _OutputPipe:
         self._read()
         return not self._head.strip() and not self._tail.strip()
 
+    def has_traceback(self) -> bool:
+        self._read()
+        return TRACEBACK in self._head or TRACEBACK in self._tail
+
     def first_line(self) -> str:
         """Returns the first line that isn't blank, without performance data and secrets."""
         self._read()
@@ -190,6 +194,11 @@ class _OutputPipe:
         self._loop.remove_reader(self._read_fd)
         os.close(self._read_fd)
         os.close(self.write_fd)
+
+
+def _has_crashed(stdout: _OutputPipe, stderr: _OutputPipe) -> bool:
+    """Returns True if a command that exited with 1 has crashed. A plug-in prints its warning on stdout."""
+    return stderr.has_traceback() or (stdout.is_blank() and not stderr.is_blank())
 
 
 async def _wait_for_end(child: Child, timeout_s: float) -> ProcessEnd | None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from functools import lru_cache
 from typing import NamedTuple
 
@@ -35,6 +35,10 @@ class HeartbeatHistory(NamedTuple):
     moved_ms: int = 0
     """Unix time at which the heartbeat's schedule or hosts were last edited; 0 if never."""
     was_down: bool = False
+    expected: Mapping[str, int] = {}
+    """The Unix time from which the next run is awaited, for each host that runs the job alongside another."""
+    failed: Container[str] = ()
+    """Ids of the `expected` hosts on which the heartbeat was down."""
 
 
 class _HostVerdict(NamedTuple):
@@ -56,7 +60,7 @@ def evaluate_heartbeat(
     """Returns a heartbeat's state, which is the worst state among the hosts that must report it.
 
     All mappings are keyed by host id. `required` has the Unix time from which each host must report. If it is empty, the
-    latest run on any host decides."""
+    latest run on any host decides, together with the hosts in `past.expected`."""
     # The host id "" is a placeholder for a heartbeat that no host has reported yet.
     latest_host = max(sorted(runs), key=lambda host: _recency(runs[host]), default="")
     verdicts = _evaluate_hosts(check, runs, required, latest_host, past, now_ms)
@@ -90,11 +94,11 @@ def _evaluate_hosts(
 ) -> dict[str, _HostVerdict]:
     """Returns a heartbeat's state on each host that must report it, by host id.
 
-    `required` maps these hosts to the Unix time from which they must report. If it is empty, only `latest_host`, the
-    host with the most recent run, is evaluated.
+    `required` maps these hosts to the Unix time from which they must report. If it is empty, the expected hosts and
+    `latest_host`, which has the most recent run, are evaluated.
     """
     latest_zone = runs[latest_host].timezone if runs else ""
-    deciding_hosts = required or {latest_host: 0}
+    deciding_hosts = required or dict.fromkeys((latest_host, *past.expected), 0)
     verdicts = {}
     for host, from_ms in sorted(deciding_hosts.items()):
         host_runs = runs.get(host, Runs())
@@ -102,6 +106,9 @@ def _evaluate_hosts(
         # `known_ms` is when the heartbeat was added to the spec. A host that became required later counts from
         # `from_ms` instead; 0 changes nothing.
         host_past = past._replace(known_ms=max(past.known_ms, from_ms))
+        if host in past.expected:
+            moved_ms = max(past.moved_ms, past.expected[host])
+            host_past = host_past._replace(moved_ms=moved_ms, was_down=host in past.failed)
         verdicts[host] = _evaluate_host(check, host_runs, zone, host_past, now_ms)
     return verdicts
 
@@ -167,6 +174,13 @@ def _last_success_ms(check: CheckSpec, runs: Runs, zone: str) -> int | None:
     tolerance_ms = min(max(gap_ms // 60, EARLY_MIN_MS), EARLY_MAX_MS, gap_ms // 3)
     started_ms = runs.good_at_ms - (runs.took_ms or 0)
     return due_ms if due_ms - started_ms <= tolerance_ms else runs.good_at_ms
+
+
+def next_period(check: CheckSpec, runs: Runs, after_ms: int) -> tuple[int, int]:
+    """Returns when a host's job is next due after `after_ms`, and the length of the period that begins then."""
+    zone = _schedule_zone(check, runs.timezone)
+    due_ms = _due_ms(check, zone, after_ms)
+    return due_ms, _period_after(check, zone, due_ms)
 
 
 def next_ping_deadline_ms(check: CheckSpec, after_ms: int) -> int:

@@ -101,7 +101,7 @@ class History(msgspec.Struct, omit_defaults=True):
     """The data about one check that is saved to disk and shared between aggregators."""
 
     stamp: int
-    """Checksum of the check's URL or schedule. When it changes, `known_ms` and `certificate` are reset."""
+    """Checksum of the check's URL or schedule. When it changes, `known_ms`, `certificate` and `reached` are reset."""
     known_ms: UnixMs
     """Unix time at which the check, with its current target, was added to the spec."""
     certificate: Certificate | None = None
@@ -120,6 +120,12 @@ class History(msgspec.Struct, omit_defaults=True):
     archive: bytes = b""
     """The summaries of completed days, packed by `day_archive`."""
     quorum: QuorumLog = QuorumLog()
+    reached: frozenset[str] = frozenset()
+    """Ids of the hosts that have probed the current URL successfully."""
+    expected: dict[str, UnixMs] = {}
+    """For each host that runs a heartbeat's job alongside another, the Unix time from which its next run is awaited."""
+    released: dict[str, UnixMs] = {}
+    """Unix time at which each host last ceased to be `expected`."""
 
     @property
     def state(self) -> str:
@@ -201,6 +207,9 @@ class History(msgspec.Struct, omit_defaults=True):
         if other.stamp == self.stamp:
             self.known_ms = min(self.known_ms, other.known_ms)
             self.certificate = self.certificate or other.certificate
+            self.reached |= other.reached
+        self.expected |= {key: max(ms, self.expected.get(key, ms)) for key, ms in other.expected.items()}
+        self.released |= {key: max(ms, self.released.get(key, ms)) for key, ms in other.released.items()}
         self.required |= {key: min(ms, self.required.get(key, ms)) for key, ms in other.required.items()}
         self.moves |= {key: min(ms, self.moves.get(key, ms)) for key, ms in other.moves.items()}
         if other.failed and (not self.failed or other.changed_ms >= self.changed_ms):

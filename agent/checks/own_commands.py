@@ -34,8 +34,6 @@ class Outcome(NamedTuple):
     state: str
     detail: str
     took_ms: float = 0.0
-    may_have_crashed: bool = False
-    """True if the command exited with 1 and printed only on stderr, as a script does after an uncaught exception."""
 
 
 def command_stamp(check: CheckSpec) -> int:

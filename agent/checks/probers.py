@@ -16,7 +16,7 @@ from typing import NamedTuple
 import msgspec
 
 from agent.checks.reports import HostView
-from agent.core.ops.endpoint import Endpoint, parse_check_url
+from agent.core.ops.endpoint import Endpoint, is_loopback_host, parse_check_url
 from agent.spec.check_rules import COUNT, FAILURES, every_ms
 from agent.spec.selector import CONSOLE, read_selector
 from agent.spec.spec_file import CheckSpec
@@ -27,6 +27,7 @@ AGGREGATORS = 3
 POOL = 24
 """Number of candidate hosts, per `on` selector, from which probing hosts are chosen. Candidates exchange their network
 information."""
+ALL_HOSTS = 2**31
 
 
 class Host(msgspec.Struct, frozen=True, kw_only=True):
@@ -80,6 +81,8 @@ class Target(NamedTuple):
     every_s: float
     stamp: int
     """Checksum of the check's settings that affect a probe's result, to detect results of an outdated spec."""
+    is_per_host: bool
+    """True for a loopback address with an `on` selector. That is a different target on each selected host."""
 
     @classmethod
     def of(cls, check: CheckSpec) -> Target:
@@ -92,7 +95,13 @@ class Target(NamedTuple):
         stamp = zlib.crc32(msgspec.json.encode(keys + extra if uses_extra_keys else keys))
         stamp = zlib.crc32((check.tls_name or "").encode(), stamp)
         is_name = bool(host) and _ip(host) is None
-        return cls(check, endpoint, host, is_name, every_ms(check) / 1000, stamp)
+        is_per_host = bool(check.on.strip()) and (is_loopback_host(host) or host in ("0.0.0.0", "::"))
+        return cls(check, endpoint, host, is_name, every_ms(check) / 1000, stamp, is_per_host)
+
+    @property
+    def count(self) -> int:
+        """Maximum number of probing hosts."""
+        return ALL_HOSTS if self.is_per_host else self.check.count or COUNT
 
     @property
     def failures(self) -> int:
@@ -238,13 +247,13 @@ class Roster:
             return False  # the user has selected the hosts, or each host uses its own name server
         if not target.is_name and is_public(target.host):
             return False  # every host can reach a public address
-        found = (views.get(host.key) for host in self.pool("", target.check.count or COUNT))
+        found = (views.get(host.key) for host in self.pool("", target.count))
         return any(view is None or (target.is_name and target.host not in view.names) for view in found)
 
     def probers(self, target: Target, views: Mapping[str, HostView]) -> tuple[str, ...]:
         """Returns the ids of the hosts that probe a check."""
         check = target.check
-        count = target.check.count or COUNT
+        count = target.count
         able = self.pool(check.on, count)
         if target.host and not check.on.strip():
             able = _able_to_reach(target, able, self._away, views)
@@ -277,11 +286,15 @@ class Owners:
 
     def of(self, target: Target) -> tuple[str, ...]:
         """Returns the ids of the hosts that have one of the target's addresses."""
+        if target.is_per_host:
+            return tuple(
+                sorted(host.key for host in self._roster.matching(target.check.on) if host.is_server)
+            )
         addresses = {address for view in (None, *self._resolving) for address in target.addresses(view)}
         non_loopback = [address for address in addresses if not is_within(address, ())]
         on = target.check.on.strip()
         if addresses and not non_loopback and on:
-            # A loopback address identifies a host only if the selector matches exactly one host.
+            # A name for a loopback address identifies a host only if the selector matches exactly one host.
             matching = self._roster.matching(on)
             return (matching[0].key,) if len(matching) == 1 and matching[0].is_server else ()
         return tuple(sorted({key for address in non_loopback for key in self._by_address.get(address, ())}))

@@ -42,6 +42,8 @@ class Runs(msgspec.Struct, frozen=True, omit_defaults=True):
     """Start of an earlier, overlapping run that was still running when the latest run ended."""
     failure: FailedRun | None = None
     """The latest failed run. A success doesn't clear it, so that the failure is still notified."""
+    streak_ms: UnixMs | None = None
+    """Start of the first of the latest runs that have skipped no period."""
 
 
 class Certificate(msgspec.Struct, frozen=True, array_like=True, order=True):

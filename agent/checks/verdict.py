@@ -1,9 +1,9 @@
-"""Computes the state of a URL check by majority vote of the probing hosts. No I/O."""
+"""Computes the state of a URL check from the results of the probing hosts. No I/O."""
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
 
 from agent.checks.reports import Probed, Verdict
 from agent.core.lists.checks import DOWN, PARTIAL, PENDING, UNKNOWN, UP
@@ -19,11 +19,16 @@ NamedResult = tuple[str, Probed]
 
 
 def evaluate_results(
-    results: Sequence[NamedResult], *, was_down: bool = False, by_name: bool = False
+    results: Sequence[NamedResult],
+    *,
+    was_down: bool = False,
+    by_name: bool = False,
+    never_reached: Container[str] = (),
 ) -> Verdict:
     """Returns a URL check's state: down if it fails from most hosts, partial if from some, and up if from none.
 
-    `by_name`: the target is a hostname, which may resolve differently on each host."""
+    `by_name`: the target is a hostname, which may resolve differently on each host.
+    `never_reached` names the hosts that have never probed the target successfully. They don't make it partial."""
     counted = [(host, result) for host, result in results if result.counts]
     if not counted:
         return Verdict(UNKNOWN, _why_unknown(results))
@@ -32,7 +37,20 @@ def evaluate_results(
     if was_down:
         # A new prober whose failures are still below the threshold must not vote for a recovery.
         counted = [(host, result) for host, result in counted if not (result.is_first and result.failures)]
-    return _verdict_by_vote(counted, by_name=by_name)
+    verdict = _verdict_by_vote(counted, by_name=by_name)
+    failing = [(host, result) for host, result in counted if result.is_failing]
+    if verdict.state == PARTIAL and all(host in never_reached for host, _ in failing):
+        return Verdict(UP, f"never reached {verdict.reason.removeprefix('only ')}")
+    return verdict
+
+
+def evaluate_each_host(results: Sequence[NamedResult]) -> Verdict:
+    """Returns the state of a check whose target is a different one on each host: down if it fails on any host."""
+    failing = [(host, result) for host, result in results if result.counts and result.is_failing]
+    if failing:
+        return Verdict(DOWN, f"down from {_names(failing)}: {_details(failing)}")
+    unable = [(host, result) for host, result in results if not result.counts]
+    return evaluate_results(unable or results)
 
 
 def _verdict_by_vote(counted: list[NamedResult], *, by_name: bool) -> Verdict:

@@ -129,6 +129,9 @@ def _subscribe_to_admin_state(components: Components, orders: OrderPickup) -> No
             workload.checks.members_changed()
             inventory_version = federation.inventory.version
 
+    def update_acks(state: AdminState) -> None:
+        workload.checks.set_acks(alerts.known_alerts.all_firing(), state.acks)
+
     def update_forgotten_nodes(state: AdminState) -> None:
         if federation.inventory.update_ended(state):
             workload.assignments.evaluate_soon()  # moves the daemons that were assigned to a forgotten node
@@ -145,6 +148,7 @@ def _subscribe_to_admin_state(components: Components, orders: OrderPickup) -> No
         tasks.of("alerts").retrying(alerts.admin_changed),
         tasks.of("jobs").retrying(workload.jobs.admin_changed),
         tasks.of("checks").retrying(update_offline_hosts),
+        tasks.of("checks").retrying(update_acks),
     )
     topics.secrets_changed.subscribe(
         tasks.of("placement").retrying(workload.assignments.evaluate_soon),

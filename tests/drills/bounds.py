@@ -14,6 +14,7 @@ FOR_S = {
     "disk full": 60,
     "hardware failing": 60,
     "check failed": 0,
+    "check warning": 600,
     "certificate expires": 0,
     "job failed": 10,
     "patch report": 0,

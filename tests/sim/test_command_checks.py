@@ -19,7 +19,7 @@ from tests.sim.checks.world import World
 
 QUEUE = CheckSpec(name="queue", command=["check_mailq"], on="node=n2,n3", every="10s")
 SHOP = CheckSpec(name="shop", url="http://10.0.0.9/", every="10s")
-CRASH = Outcome("warning", "KeyError: 'size'", may_have_crashed=True)
+CRASH = Outcome("unknown", "KeyError: 'size'")
 
 
 class Watched:
@@ -107,7 +107,7 @@ def test_limited_host_is_not_eligible() -> None:
     assert verdict.state == "unknown" and "max_role" in verdict.reason
 
 
-def test_each_host_notifies_separately_and_a_warning_does_not() -> None:
+def test_each_host_notifies_separately_and_a_brief_warning_does_not() -> None:
     watched = Watched()
     watched.exits(n2="warning")
     assert watched.titles() == []
@@ -122,19 +122,29 @@ def test_each_host_notifies_separately_and_a_warning_does_not() -> None:
     assert watched.world.probed == {("n2", "queue"), ("n3", "queue")}
 
 
-def test_crash_of_a_failing_command_is_unknown_and_sends_no_recovery() -> None:
+@pytest.mark.slow
+def test_lasting_warning_notifies_and_an_outage_does_not_resolve_it() -> None:
     watched = Watched()
-    watched.exits(n2="down", n3="crash")
+    watched.exits(n2="warning")
+    assert watched.titles(590) == []
+    assert watched.titles() == ["check warning: queue on n2"]
+    watched.exits(n2="down")
+    assert watched.titles() == ["check failed: queue on n2"]
+    watched.exits(n2="up")
+    watched.titles()
+    assert not watched.mesh.known_alerts.unclosed()
+
+
+@pytest.mark.slow
+def test_crash_is_no_recovery_adds_no_uptime_and_notifies() -> None:
+    watched = Watched()
+    watched.exits(n2="down")
     assert watched.titles(40) == ["check failed: queue on n2"]
     watched.exits(n2="crash")
     assert watched.titles(40) == []
-    results = watched.world.rows()["queue"].results
-    assert [(each.state, each.detail) for each in results] == [
-        ("unknown", CRASH.detail),
-        ("warning", CRASH.detail),
-    ]
-    watched.exits(n2="warning")
-    assert watched.titles(40) == ["over: check failed: queue on n2"]
+    before = watched.world.rows()["queue"]
+    assert watched.titles(900) == ["not watched: check queue on n2"]
+    assert (before.state, before.uptime) == ("unknown", watched.world.rows()["queue"].uptime)
 
 
 def play(seed: int) -> None:
@@ -142,7 +152,7 @@ def play(seed: int) -> None:
     rng = random.Random(seed)
     watched = Watched(replace(QUEUE, failures=rng.choice((1, 2))))
     world = watched.world
-    last_other_result = "up"
+    warning_s = None
     is_firing = False
     fired_s = []
     log = []
@@ -157,12 +167,10 @@ def play(seed: int) -> None:
                 world.start(host)
         elif event == "edit":
             world.apply(replace(world.checks[0], command=["check_mailq", str(len(log))]))
+        step_s = world.now_s
         titles = watched.titles(70)
 
-        if result == "crash":
-            state = "unknown" if last_other_result == "down" else "warning"
-        else:
-            state = last_other_result = result
+        state = "unknown" if result == "crash" else result
         assert world.rows()["queue"].state == state, (seed, log)
         expected = []
         if state == "down" and not is_firing:
@@ -176,7 +184,13 @@ def play(seed: int) -> None:
             is_flapping = len(fired_s) >= 3 and fired_s[-1] - fired_s[-3] <= 600
             if is_flapping:
                 titles += watched.titles(300)
-        assert titles == expected, (seed, log)
+        assert [title for title in titles if "check failed" in title] == expected, (seed, log)
+        if state == "warning":
+            warning_s = warning_s or step_s
+        if "check warning: queue on n2" in titles:
+            assert warning_s and world.now_s - warning_s >= 600, (seed, log)
+        if state in ("up", "down"):
+            warning_s = None
 
 
 @pytest.mark.slow

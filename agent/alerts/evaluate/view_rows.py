@@ -124,7 +124,7 @@ class ViewRows(Generic[RowType]):
         return wait_s > 0
 
     def may_not_know_yet(self, name: str, row: ViewRow, sink: MatchSink, now: Now) -> bool:
-        """Returns True if it is too early to resolve the firing alert of rule `name`, although `row` looks healthy.
+        """Returns True if it is too early to resolve the firing alert of rule `name`, although `row` no longer matches.
 
         A service that has just restarted may fail again at once, and an agent that has just restarted needs time to
         detect the failure again.
@@ -132,6 +132,8 @@ class ViewRows(Generic[RowType]):
         key = name, row.id
         if isinstance(row, NodeRow | MeshRow) or not sink.is_firing(key):
             return False
+        if problems_of(row, now.s)[0].prolongs == name:
+            return True
         is_running = self.view == DAEMONS.name and row.text("state") == "running"
         run_ms = row.number("age_ms") if is_running else None
         if run_ms is not None and run_ms < RECOVERED_AFTER_MS:

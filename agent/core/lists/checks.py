@@ -60,9 +60,12 @@ EXPIRING = "expiring"
 LAG_PERIODS = 3
 """Number of probe intervals that a check may need to show a change: an outage takes two failed probes, and a new
 certificate three probes."""
+SLOW_PROBES_MS = 300_000
+"""Probe interval above which a passing `partial` state could last long enough to fire `check warning`."""
 RETENTION_DAYS = 400
 """Number of completed days for which a check's daily summaries are kept."""
 _RANKS = {DOWN: Rank.FAILING, PARTIAL: Rank.WARNING, WARNING: Rank.WARNING}
+CHECK_WARNING = "check warning"
 NO_AGGREGATOR = "no host that keeps the checks answers"
 
 
@@ -316,6 +319,7 @@ def check_problems(check: ListedCheck) -> Iterator[Problem]:
         more=f"qd check {check.name}",
         is_current=check.state not in (PENDING, UNKNOWN) and not check.in_doubt,
         lag_ms=lag_periods * (check.every_ms or 0),
+        prolongs=CHECK_WARNING if check.state == DOWN else "",
     )
     if check.state == DISABLED:
         yield base._replace(is_ignored=True, may_fire=False, state=DISABLED)
@@ -355,6 +359,7 @@ def _state_problem(check: ListedCheck, base: Problem) -> Problem:
     description = reason if reason.startswith(check.state) else with_reason(check.state, reason)
     are_hosts_absent = all(host.absent for host in check.hosts)
     is_heartbeat = check.kind == "heartbeat"
+    every_ms = check.every_ms or 0
     return base._replace(
         since_ms=check.since_ms,
         text=f"{_display_name(check)} is {description}",
@@ -366,8 +371,10 @@ def _state_problem(check: ListedCheck, base: Problem) -> Problem:
         missing=base.hosts if are_hosts_absent else (),
         answers_ms=_reachable_ms(check),
         is_failed_run=is_heartbeat and not all(result.ok for result in check.results),
-        # Notify again whenever a heartbeat's job fails on a further host.
-        worse=tuple(map(failing_host_marker, base.hosts)) if is_heartbeat else (),
+        # After an acknowledgement, notify again if the job or the local service fails on a further host.
+        worse=tuple(map(failing_host_marker, base.hosts)) if is_heartbeat or _loopback_hosts(check) else (),
+        # Each host probes at its own time, so a check is partial for up to an interval around an outage.
+        wait_s=every_ms / 1000 if check.state == PARTIAL and every_ms > SLOW_PROBES_MS else 0.0,
         last_healthy_ms=check.up_ms,
         # An alert about a failed service on one of these ports covers this check.
         needs=ports_of(check),
@@ -522,18 +529,18 @@ def ports_of(check: ListedCheck) -> tuple[str, ...]:
     """
     if check.kind not in _TCP_KINDS or check.state == DISABLED:
         return ()
-    hosts = [host.node_id for host in check.hosts]
-    if check.on:
-        hosts += [
-            result.node_id or ""
-            for result in check.results
-            if (result.address or "").startswith(("127.", "::1"))
-        ]
+    hosts = [host.node_id for host in check.hosts] or _loopback_hosts(check)
     origin = "/".join(check.target.partition("?")[0].split("/")[:3])  # the rest may be masked
     try:
         return tuple(port_key(host, parse_check_url(origin).port) for host in hosts)
     except (QuarterdeckError, ValueError):
         return ()
+
+
+def _loopback_hosts(check: ListedCheck) -> list[str]:
+    """Returns the ids of the hosts that the check's `on` selects to probe their own loopback address."""
+    results = check.results if check.on else []
+    return [result.node_id or "" for result in results if (result.address or "").startswith(("127.", "::1"))]
 
 
 def _output_details(check: ListedCheck) -> tuple[str, ...]:
@@ -600,6 +607,7 @@ CHECKS = ListSpec(
         check_problems,
         (
             BuiltinAlert("check failed", "checks state:down"),
+            BuiltinAlert(CHECK_WARNING, "checks state:warning,partial", "10m"),
             BuiltinAlert("certificate expires", "checks expiring:yes"),
         ),
         ends={

@@ -137,6 +137,8 @@ class Problem(NamedTuple):
     """True for a one-time event, such as a reboot, which sends no resolved notification."""
     is_current: bool = True
     """False if the row doesn't show the object's current state, and so must not resolve an alert."""
+    prolongs: str = ""
+    """Name of a rule for a milder state. Its firing alert doesn't resolve, because the object has only got worse."""
     is_stale: bool = False
     """True if the row is cached from a source that no longer responds.
 

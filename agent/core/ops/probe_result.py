@@ -43,6 +43,8 @@ class Expectation(msgspec.Struct, frozen=True, kw_only=True):
     """Advice appended to the error if this host doesn't trust the certificate's issuer, or the TLS is too old."""
     redirects: int = 0
     """Maximum number of redirects to follow before failing. With 0, the first response is evaluated."""
+    awaits_close: bool = False
+    """True if a `tcp` probe must find out whether the server closes the connection at once."""
 
 
 class ProbeResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -66,6 +68,8 @@ class ProbeResult(msgspec.Struct, frozen=True, kw_only=True):
     """A label for the certificate that expires first. Empty if that is the target's own certificate."""
     cert_expiring_at_ms: int | None = None
     """The time from which a certificate of the chain counts as expiring soon."""
+    was_closed: bool = False
+    """With `Expectation.awaits_close`: True if the server closed the connection without sending anything."""
 
     @property
     def ok(self) -> bool:

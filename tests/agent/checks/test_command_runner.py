@@ -51,20 +51,22 @@ def test_exit_status_and_first_line_give_the_outcome(script: str, state: str, de
 
 
 @pytest.mark.parametrize(
-    ("script", "may_have_crashed", "detail"),
+    ("script", "state", "detail"),
     [
-        (r"printf 'Traceback\n  line 1\nTypeError: a | b\n\n' >&2; exit 1", True, "TypeError: a | b"),
-        ("echo; seq 5000 >&2; echo password=hunter2 >&2; exit 1", True, "password=•••"),
-        ("echo first >&2; printf %09000d 1 >&2; exit 1", True, "first"),
-        ("echo '| n=3'; echo noise >&2; exit 1", False, "noise"),
-        ("exit 1", False, "exit status 1"),
+        (r"printf 'Traceback\n  line 1\nTypeError: a | b\n\n' >&2; exit 1", "unknown", "TypeError: a | b"),
+        ("echo; seq 5000 >&2; echo password=hunter2 >&2; exit 1", "unknown", "password=•••"),
+        ("echo first >&2; printf %09000d 1 >&2; exit 1", "unknown", "first"),
+        (
+            r"echo hi; printf 'Traceback (most recent call last):\nOSError\n' >&2; exit 1",
+            "unknown",
+            "OSError",
+        ),
+        ("echo '| n=3'; echo noise >&2; exit 1", "warning", "noise"),
+        ("exit 1", "warning", "exit status 1"),
     ],
 )
-def test_exit_1_with_only_stderr_is_a_warning_with_the_last_line(
-    script: str, may_have_crashed: bool, detail: str
-) -> None:
-    outcome = run("sh", "-c", script)
-    assert (outcome.state, outcome.may_have_crashed, outcome.detail) == ("warning", may_have_crashed, detail)
+def test_exit_1_is_unknown_if_the_script_has_crashed(script: str, state: str, detail: str) -> None:
+    assert run("sh", "-c", script)[:2] == (state, detail)
 
 
 def test_binary_output_is_short_and_printable() -> None:

@@ -29,6 +29,7 @@ from discovery.nat import is_public
 
 EPOCH_MS = 1_800_000_000_000
 STEP_S = 0.5
+LOOPBACK = "127.0.0.1"
 NOTICED_S = 6.0
 """Time that gossip takes to find that a host is gone."""
 
@@ -74,7 +75,7 @@ class World:
         }
         self.dns: dict[str, str] = {}
         self.statuses: dict[str, int | None] = {}
-        """HTTP status of each address that doesn't answer 200; None if it is silent."""
+        """HTTP status of each address that doesn't answer 200; None if it is silent. A host's name is its loopback."""
         self.outcomes: dict[str, Outcome] = {}
         """The outcome of commands on each host where they don't succeed."""
         self.lost_lines: set[str] = set()
@@ -94,6 +95,9 @@ class World:
     @property
     def now(self) -> Now:
         return Now(self.now_s, EPOCH_MS + self.skipped_ms + round(self.now_s * 1000))
+
+    def now_of(self, machine: Machine) -> Now:
+        return self.now
 
     def start(self, *names: str) -> None:
         for machine in (self.machines[name] for name in names or self.machines):
@@ -234,13 +238,13 @@ class World:
             return ProbeResult(result="no_name", detail="no such name", took_ms=1)
         if self.has_proxies and me.site in self.lost_lines and is_public(address):
             return ProbeResult(result="http", detail="502", status=502, address=address, took_ms=1)
-        status = self.statuses.get(address, 200)
+        status = self.statuses.get(me.name if address == LOOPBACK else address, 200)
         owners = (each for each in self.machines.values() if each.address == address)
         if (
             status is None
             or not all(self._is_same_side(me, owner) for owner in owners)
-            or not self._has_route(me, address)
-            or not (is_public(address) or site_of(address) == me.site)
+            or not (address == LOOPBACK or self._has_route(me, address))
+            or not (address == LOOPBACK or is_public(address) or site_of(address) == me.site)
         ):
             return ProbeResult(
                 result="timeout",

@@ -10,6 +10,7 @@ import importlib
 import logging
 import time
 from collections.abc import Awaitable, Callable
+from contextlib import closing
 from functools import partial
 
 from agent.core.ops.endpoint import Endpoint
@@ -25,6 +26,7 @@ logger = logging.getLogger(__name__)
 
 DETAIL_MAX = 200
 ADDRESSES_SHOWN = 32
+CLOSE_WAIT_S = 0.25
 DEFAULT_EXPECTATION = Expectation()
 
 
@@ -57,6 +59,9 @@ class Probe:
         """An error message for each address that was tried without success before `address`."""
         self.redirect_count = 0
         self.http_status: int | None = None
+        self.was_closed = False
+        self.ended_s: float | None = None
+        """The time at which the response time ends, if that is before the end of the probe."""
         self._has_connected = False
         self._lifetimes: list[Lifetime] = []
 
@@ -143,7 +148,7 @@ class Probe:
         return ProbeResult(
             result=result,
             detail=text[:DETAIL_MAX] or None,
-            took_ms=round((time.monotonic() - started_s) * 1000, 1),
+            took_ms=round(((self.ended_s or time.monotonic()) - started_s) * 1000, 1),
             address=self.address,
             addresses=self.addresses[:ADDRESSES_SHOWN],
             status=self.http_status,
@@ -151,14 +156,26 @@ class Probe:
             cert_expires_at_ms=first_to_expire.ends_at_ms if first_to_expire else None,
             cert_name=clean(first_to_expire.name) if first_to_expire else "",
             cert_expiring_at_ms=min((each.expiring_at_ms for each in self._lifetimes), default=None),
+            was_closed=self.was_closed,
         )
 
 
 async def probe_connection(probe: Probe) -> str:
     """Probes a tcp:// or tls:// endpoint by opening a connection and closing it again."""
-    connection = await probe.connect(probe.endpoint)
-    connection.close()
+    with closing(await probe.connect(probe.endpoint)) as connection:
+        if probe.expected.awaits_close:
+            probe.ended_s = time.monotonic()
+            probe.on_timeout = "open", ""
+            probe.was_closed = await _is_closed_at_once(connection)
     return ""
+
+
+async def _is_closed_at_once(connection: Connection) -> bool:
+    try:
+        async with asyncio.timeout(CLOSE_WAIT_S):
+            return not await connection.receive()
+    except OSError as error:  # also the timeout
+        return isinstance(error, ConnectionResetError)
 
 
 def _validity_text(certificate: Lifetime) -> str:
