@@ -36,6 +36,8 @@ class Admit(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 class Remove(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     nodes: Annotated[tuple[NodeId, ...], Meta(min_length=1, max_length=HOSTS_MAX)]
+    stolen: Annotated[tuple[NodeId, ...], Meta(max_length=64)] = ()
+    """Those of the nodes that a thief is known to control. `qd deploy` doesn't readmit their hosts."""
 
 
 class Invite(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
