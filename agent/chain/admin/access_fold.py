@@ -43,6 +43,8 @@ class AccessFold:
         """The used invitations whose node has no name yet, by the fingerprint of its key."""
         self._admins = {key for key, grant in first.roster.items() if grant.role == "admin"}
         """The keys that are or have been admins."""
+        self._withdrawn: set[str] = set()
+        """Op ids of the invitations that a removal has voided."""
 
         removals = [entry for entry in entries if is_removal(entry)]
         for entry in removals:
@@ -76,6 +78,9 @@ class AccessFold:
         elif isinstance(args, Remove | LockOutArgs):
             for node in args.nodes if isinstance(args, Remove) else args.stolen:
                 state.removed.setdefault(node, entry.at_ms)
+            state.stolen.update(args.stolen)
+            if isinstance(args, Remove):
+                self._withdrawn.update(args.invitations)
 
     def _describe_revocation(self, entry: AccessEntry) -> None:
         """Adds the names to a revocation, which are known only after the grants."""
@@ -133,7 +138,7 @@ class AccessFold:
                             node.pub, node.name, secrets, is_inherited, op.op_id, by, entry.keys, entry.at_ms
                         )
                     )
-            case Invite(pub=bytes(pub)) as invite:
+            case Invite(pub=bytes(pub)) as invite if op.op_id not in self._withdrawn:
                 invitation = Invitation(
                     op_id=op.op_id,
                     pub=pub,

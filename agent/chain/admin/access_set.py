@@ -10,7 +10,6 @@ Two sides that have revoked each other never merge.
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Container, Iterable, Sequence
 from functools import cached_property, lru_cache
 from typing import NamedTuple
@@ -20,6 +19,7 @@ from agent.chain.admin.access_record import AccessEntry, AccessRecord, read_entr
 from agent.chain.admin.access_state import AccessState
 from agent.chain.admin.admin_state import parse_grant
 from agent.chain.admin.membership import InheritedMember
+from agent.core.access_summary import digest_of
 from agent.core.ops.access_args import ClaimName, Join, LockOutArgs, Remove
 from agent.core.ops.op_args import Grant, Revoke
 from agent.core.ops.operator_lines import Line
@@ -84,7 +84,12 @@ class AccessSet:
     @cached_property
     def digest(self) -> bytes:
         """A hash of the records that are in effect."""
-        return hashlib.sha256(b"".join(sorted(self._fold.valid_ids))).digest()[:16]
+        return digest_of(self._fold.valid_ids)
+
+    @property
+    def removal_ids(self) -> list[bytes]:
+        """The ids of the revocations and removals."""
+        return [entry.id for entry in self.entries if is_removal(entry)]
 
     def is_admin(self, fingerprint: str, now_ms: int) -> bool:
         grant = self.state.roster.get(fingerprint)

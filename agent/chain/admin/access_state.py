@@ -40,6 +40,8 @@ class AccessState(msgspec.Struct):
     """The members, by node id."""
     removed: dict[str, int] = {}
     """The time of each removal, by node id."""
+    stolen: set[str] = set()
+    """Ids of the removed nodes whose machines a thief has."""
     invitations: dict[str, Invitation] = {}
     """The valid invitations by op id, including the used and the expired ones."""
     last_ms: dict[str, int] = {}

@@ -109,8 +109,10 @@ class ListExtras(TypedDict, total=False):
     own_keys: dict[str, str]
     """`operators`, with `all`: the fingerprint of the operator key that is stored on each host, by node id. An empty
     string stands for no key."""
+    first_keys: dict[str, str]
+    """`operators`, with `all`: the same, as each other node reported it first."""
     forgotten: dict[str, str]
-    """`operators`, with `all`: the names of the forgotten nodes, by node id."""
+    """`operators`, with `all`: the names of the forgotten and the removed nodes, by node id."""
     stolen: list[str]
     """`operators`, with `all`: the ids of the nodes that were locked out as stolen."""
     pending_meshes: list[str]

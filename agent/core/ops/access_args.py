@@ -14,6 +14,7 @@ ADMITTED_MAX = 64
 HOSTS_MAX = 750
 """Maximum number of node ids in one op, for the same reason."""
 REVOKED_MAX = 256
+REMOVED_MAX = 200
 
 NodeId = Annotated[str, Meta(pattern=r"^[0-9a-f]{16}\Z")]
 NodeName = Annotated[str, Meta(pattern=r"^[a-z0-9][a-z0-9._-]{0,127}\Z")]
@@ -35,9 +36,11 @@ class Admit(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Remove(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    nodes: Annotated[tuple[NodeId, ...], Meta(min_length=1, max_length=HOSTS_MAX)]
-    stolen: Annotated[tuple[NodeId, ...], Meta(max_length=64)] = ()
-    """Those of the nodes that a thief is known to control. `qd deploy` doesn't readmit their hosts."""
+    nodes: Annotated[tuple[NodeId, ...], Meta(max_length=REMOVED_MAX)]
+    stolen: Annotated[tuple[NodeId, ...], Meta(max_length=REMOVED_MAX)] = ()
+    """Those of `nodes` whose machines a thief has, as opposed to those that were undeployed or didn't respond."""
+    invitations: Annotated[tuple[OpId, ...], Meta(max_length=REMOVED_MAX)] = ()
+    """The invitations that become void, with any node key on which they were spent."""
 
 
 class Invite(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -10,6 +10,7 @@ import msgspec
 from agent.chain.admin.access_record import AccessRecord, read_entry
 from agent.chain.admin.access_set import AccessSet, Merge
 from agent.chain.admin.membership import InheritedMember
+from agent.core.access_summary import AccessSummary
 from agent.mesh.admission.genesis_file import load_genesis
 from agent.process.home import Home, write_private
 from agent.process.home.own_keys import file_version
@@ -19,7 +20,7 @@ from discovery.errors import LocalError, QuarterdeckError
 logger = logging.getLogger(__name__)
 
 
-class _Stored(msgspec.Struct):
+class _Stored(AccessSummary):
     records: list[AccessRecord]
     inherited: list[InheritedMember]
 
@@ -77,7 +78,12 @@ class AccessFile:
                 old = self.read()
                 new = change(old)
                 if new is not old:
-                    stored = _Stored([entry.record for entry in new.entries], list(new.inherited))
+                    stored = _Stored(
+                        [entry.record for entry in new.entries],
+                        list(new.inherited),
+                        digest=new.digest,
+                        removed=sorted(new.state.removed),
+                    )
                     write_private(self.path, msgspec.json.encode(stored))
         except OSError as error:
             raise LocalError(

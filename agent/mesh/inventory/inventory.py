@@ -64,6 +64,8 @@ ENTRY_FACT_PREFIX = "known "
 """Prefix of the journal keys that store one inventory entry each."""
 NAME_FACT_PREFIX = "called "
 """Prefix of the journal keys that store the names of forgotten nodes."""
+FIRST_KEY_FACT_PREFIX = "first key "
+"""Prefix of the journal keys that store the operator key which each node reported first."""
 FORGOTTEN_NAMES_MAX = 2_000
 SETTLE_S = 5.0
 """Time after this node's start within which previously running nodes must reappear, or be marked as away."""
@@ -126,6 +128,7 @@ class Inventory:
                 self._write(key, None)
                 continue
             self._entries[entry.id] = entry
+            self._keep_first_key(entry.id, entry.card)
             if entry.known.gone is None:
                 self._expected.add(entry.id)
 
@@ -221,11 +224,17 @@ class Inventory:
 
     def _store(self, entry: Entry) -> None:
         self._entries[entry.id] = entry
+        self._keep_first_key(entry.id, entry.card)
         self._write(
             f"{ENTRY_FACT_PREFIX}{id_text(entry.id)}",
             base64.b64encode(msgspec.msgpack.encode(entry.known)).decode(),
         )
         self._invalidate()
+
+    def _keep_first_key(self, node: int, card: HostCard | None) -> None:
+        fact = f"{FIRST_KEY_FACT_PREFIX}{id_text(node)}"
+        if card is not None and card.operator_key is not None and self._context.journal.get(fact) is None:
+            self._write(fact, card.operator_key)
 
     def _store_forgotten_name(self, node: int, name: str) -> None:
         self._forgotten_names.pop(node, None)
@@ -395,6 +404,12 @@ class Inventory:
                 keys[id_text(entry.id)] = entry.card.operator_key
         return keys
 
+    def first_operator_keys(self) -> dict[str, str]:
+        """Returns the operator key that each other node reported first, by node id. A later thief can't change it."""
+        journal = self._context.journal
+        facts = journal.keys(FIRST_KEY_FACT_PREFIX)
+        return {fact.removeprefix(FIRST_KEY_FACT_PREFIX): journal.get(fact, "") for fact in facts}
+
     def is_forgotten(self, record: Record) -> bool:
         """Returns True if a dead node was forgotten or replaced, and must not be shown any more."""
         if self._replaced is None:
@@ -503,6 +518,7 @@ class Inventory:
         card = open_card(signed, member.record.pub, verify)
         self._machines[member.id] = card.machine, time.monotonic() - age_ms / 1000
         self.changed_machines.add(member.id)
+        self._keep_first_key(member.id, card)
         stored = self._entries.get(member.id)
         if stored is None or stored.card_start_ms >= card.start_ms:
             self._context.topics.view_changed.publish(())
