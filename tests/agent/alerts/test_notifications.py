@@ -187,6 +187,8 @@ def check_cases() -> Iterator[Case]:
             check("up", reason="n2: 2 mails", **command),
         ),
     )
+    partial = check("partial", reason="only from n2: no response", since_ms=600_000)
+    yield "check is partly down", played("checks", partial, check("up"))
     yield "certificate", played("checks", certificate(9), certificate(90))
     line = {"hosts": [about(1)], "checks": ["shop", "blog"], "detail": "no answer", "mesh": "alpha"}
     yield "uplink fails", played("checks", CHECKS.more_rows({LINE_DOWN: line}), [])
