@@ -39,7 +39,7 @@ RETRY_BACKOFF_S = Backoff(1.0, 30.0)
 BUSY_S = 20.0
 """Time after which a slow receiver gets its backlog as one digest instead of separate messages."""
 DIGEST_MAX = 30
-"""Number of alerts that one message can name."""
+"""Number of alerts that one message can name. A batch of related alerts is counted instead, and is never split."""
 HANDOVER_ALL_S = 30.0
 """Time for which all receivers of a rule must fail before failover to the standby node."""
 HANDOVER_SOME_S = 600.0
@@ -262,9 +262,9 @@ class Delivery:
             # The summary goes first, so that it can't seem to resolve an alert that is firing again.
             batch = [notice for notice in due if notice.is_summary]
         elif has_backlog:
-            batch, superseded = _split_superseded(due[:DIGEST_MAX])
+            batch, superseded = _split_superseded(_first_digest(due))
         else:
-            batch = self._related_to_first(due)[:DIGEST_MAX]
+            batch = _first_digest(self._related_to_first(due))
         # The nodes that the message reports as down are probed again before sending, to avoid a false alert.
         missed_nodes: set[str] = set()
         for notice in batch:
@@ -453,6 +453,12 @@ class Delivery:
 
 def _order(notice: Notice) -> tuple[bool, int, str]:
     return notice.kind == FIRING, notice.alert.began_ms, notice.alert.subject
+
+
+def _first_digest(due: list[Notice]) -> list[Notice]:
+    """Returns the notices that one message can name, followed by the rest of their batches."""
+    batches = set(map(batch_key, due[:DIGEST_MAX])) - {None}
+    return due[:DIGEST_MAX] + [notice for notice in due[DIGEST_MAX:] if batch_key(notice) in batches]
 
 
 def _all_among(receivers: Iterable[Receiver], targets: Container[object]) -> bool:

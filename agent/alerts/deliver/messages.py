@@ -26,6 +26,8 @@ TEXT_CHARS = 1_900
 """Length of a text. Discord takes 2,000 characters, with the title."""
 TEXT_BYTES = 3_800
 """Size of a text. ntfy makes an attachment of more than 4,096 bytes."""
+NAMES_MAX = 30
+"""Number of names in a message about a batch of related alerts."""
 LINE_CHARS = 240
 """Length of one alert's line in a message about several."""
 
@@ -162,7 +164,7 @@ def _make_shared(
     more = []
     if len(names) > 3:
         plural = "meshes" if alerts[0].cause == MESH_LOST else "checks"
-        more.append(f"{len(names)} {plural}: {', '.join(shorten(name, 40) for name in names)}")
+        more.append(f"{len(names)} {plural}: {some_names([shorten(name, 40) for name in names], NAMES_MAX)}")
     more += [_short_sentence(alert, kind) for alert in alerts[1:4]]
     first = replace(alerts[0], title=some_names(names, 3))
     return make_notification(first, kind, mesh, now_ms, more, escalation)

@@ -10,7 +10,7 @@ import logging
 from collections.abc import Callable, Container
 from typing import Protocol
 
-from agent.alerts.records.alert_record import AlertKey, KnownAlerts
+from agent.alerts.records.alert_record import AlertKey, KnownAlerts, is_flood
 from agent.alerts.records.moment import Now
 from agent.core.lists.problem import Problem
 
@@ -46,16 +46,27 @@ class MatchGroups:
         return key in self.rows or bool(self._sink.known_alerts.firing_for(key))
 
     def is_firing(self, key: AlertKey) -> bool:
-        """Returns True if an alert about this row fires."""
-        return bool(self._sink.known_alerts.firing_for(key))
+        """Returns True if an alert about this row, or about its flood, fires."""
+        group = self.group_of(key)
+        return bool(self._sink.known_alerts.firing_for(group if is_flood(group) else key))
 
     def add_match(self, key: AlertKey, match: Problem, now: Now) -> None:
         """Notes that a row matches an alert's condition."""
         self.rows[key] = match
         placed = self._place(key, match, now)
-        if placed is None:
-            return
-        group, whole = placed
+        if placed is not None and not self._stays_in_flood(key, placed[0]):
+            self.assign(key, *placed, now)
+
+    def _stays_in_flood(self, key: AlertKey, new_group: AlertKey) -> bool:
+        """Returns True if the row is part of a flood. Like any alert, a muted flood yields to the death of its host."""
+        group = self.group_of(key)
+        if not is_flood(group):
+            return False
+        return new_group == key or any(alert.owed for alert in self._sink.known_alerts.firing_for(group))
+
+    def assign(self, key: AlertKey, group: AlertKey, whole: Problem, now: Now) -> None:
+        """Makes a matching row part of the alert `group`, whose problem is `whole`."""
+        match = self.rows[key]
         before = self._group_of.get(key)
         if before != group:
             if group != key:

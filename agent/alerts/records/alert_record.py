@@ -53,6 +53,7 @@ DETAILS_MAX = 8
 SCOPES_MAX = 64
 ID_CHARS = 8
 STATE_CHARS = 32
+FLOOD_PREFIX = "services of "
 
 AlertKey = tuple[str, str]
 """Identifies what an alert is about: (rule name, row id)."""
@@ -285,6 +286,15 @@ def record_batches(alerts: Iterable[Alert]) -> Iterator[list[Alert]]:
         yield batch
 
 
+def flood_row(node_id: str | None, number: int) -> str:
+    """Returns the row id of an alert about many services of one host that have failed together."""
+    return f"{FLOOD_PREFIX}{node_id} {number}"
+
+
+def is_flood(key: AlertKey) -> bool:
+    return key[1].startswith(FLOOD_PREFIX)
+
+
 def new_alert_id(mesh: str, key: AlertKey, began_ms: int, node: int) -> str:
     """Returns an id that is short enough to type. It differs for each firing, and in each half of a network
     partition."""
@@ -341,6 +351,19 @@ class KnownAlerts:
         last = self._latest.get(alert.key)
         if last is None or last.began_ms <= alert.began_ms:
             self._latest[alert.key] = alert
+
+    def adopt(self, records: Iterable[Mapping[str, Any]]) -> None:
+        """Merges alerts from another node's memory, skipping invalid entries and alerts that were pruned here."""
+        for given in records:
+            try:
+                alert = msgspec.convert(given, Alert)
+            except msgspec.ValidationError:
+                logger.debug("skipping an invalid alert record")
+                continue
+            if alert.id in self.alerts:
+                self.put(merge_records(self.alerts[alert.id], alert))
+            elif alert.id not in self._positions:
+                self.put(alert)
 
     def firing_for(self, key: AlertKey) -> list[Alert]:
         """Firing alerts of a row: one, or one from each half of a network partition."""

@@ -50,7 +50,10 @@ COVERED = Hold(
 OTHER_ALERT_DUE = Hold("another alert is about to report its cause", "that alert is sent or resolves")
 SERVICE_ALERT_DUE = Hold("a failed service on its port may explain it", "a minute has passed")
 DEPENDENCY_ALERT_DUE = Hold("a container that it needs is failing too", "that alert is sent; 90 s at most")
-GROUP_WAIT = Hold("other checks of its host or origin, or other meshes, may join it", "15 s have passed")
+GROUP_WAIT = Hold(
+    "other checks of its host or origin, or other meshes, may join it",
+    "15 s have passed; for many, 2 minutes at most",
+)
 OUTAGE_ALERT_DUE = Hold(
     "a notification about an outage of all hosts may cover it", "the hosts have had time to start"
 )

@@ -11,6 +11,7 @@ from collections.abc import Collection, Container
 from msgspec.structs import replace
 
 from agent.alerts.evaluate.row_matches import removal_text
+from agent.alerts.group.floods import SEPARATE_MAX
 from agent.alerts.records import holds
 from agent.alerts.records.alert_record import LISTED_MAX, RECEIVERS_MAX, Alert
 from agent.alerts.records.holds import Hold, is_hold
@@ -40,6 +41,7 @@ GIVE_UP_MS = WEEK_MS
 """Time after an alert resolves at which its undelivered notifications are dropped."""
 GROUP_WAIT_MS = 15_000
 """Time that a notification waits for related alerts to share its message: ten seconds plus one poll."""
+GROUP_WAIT_MAX_MS = 120_000
 REMOVED_RULE_MS = 600_000
 """Time allowed for sending the resolved notifications of a rule that was removed from the spec."""
 REMOVED_RULE_DEFERRED_MS = 25 * HOUR_MS
@@ -428,7 +430,8 @@ class RoutingPass:
         for batch in batches.values():
             if not self._may_grow(batch):
                 continue
-            self.notices = [notice for notice in self.notices if notice not in batch]
+            held = batch_key(batch[0])
+            self.notices = [notice for notice in self.notices if batch_key(notice) != held]
             for notice in batch:
                 self.holds[notice.alert.id] = holds.GROUP_WAIT
                 self.decisions[notice.alert.id][notice.receiver] = holds.GROUP_WAIT
@@ -438,13 +441,17 @@ class RoutingPass:
         first = batch[0]
         if first.kind == FIRING:
             is_incomplete = len(batch) < self._tracker.match_of(first.alert).batch_size
-            start_ms = min(_group_wait_start_ms(notice.alert) for notice in batch)
+            joined_ms = [_group_wait_start_ms(notice.alert) for notice in batch]
         else:
             related = (
                 alert for alert in self._known.all_firing() if alert.batch_key == first.alert.batch_key
             )
             is_incomplete = any(self._router.was_notified(alert, first.receiver) for alert in related)
-            start_ms = min(notice.alert.over_ms or 0 for notice in batch)
+            joined_ms = [notice.alert.over_ms or 0 for notice in batch]
+        start_ms = min(joined_ms)
+        if len(batch) > SEPARATE_MAX:
+            # Probes are spread over their interval, so a large batch waits for as long as it keeps growing.
+            start_ms = min(max(joined_ms), start_ms + GROUP_WAIT_MAX_MS - GROUP_WAIT_MS)
         return is_incomplete and not self._deadlines.has_passed(start_ms + GROUP_WAIT_MS, GROUP_WAIT_MS)
 
 

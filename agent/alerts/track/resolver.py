@@ -13,11 +13,11 @@ from msgspec.structs import replace
 from agent.alerts.collect.view_row import ViewRow
 from agent.alerts.collect.whole_list import WholeList
 from agent.alerts.evaluate.matchers import RuleMatcher
-from agent.alerts.evaluate.row_matches import HIDDEN_OR_REMOVED, problems_of, removal_text
+from agent.alerts.evaluate.row_matches import HIDDEN_OR_REMOVED, lasted_text, problems_of, removal_text
 from agent.alerts.evaluate.view_rows import ViewRows
 from agent.alerts.group.inhibitor import Inhibitor
 from agent.alerts.group.match_groups import MatchGroups
-from agent.alerts.records.alert_record import Alert, AlertKey, KnownAlerts
+from agent.alerts.records.alert_record import Alert, AlertKey, KnownAlerts, is_flood
 from agent.alerts.records.moment import Now
 from agent.core.lists import LISTS
 from agent.core.lists.problem import CUT_OFF, DEAD, Problem, Rank
@@ -170,6 +170,8 @@ class Resolver:
             row = self._row_of(alert, views[matcher.view])
         if self._is_ended_by_rule_change(alert, matcher, row, now):
             return replace(alert, removed=True, end=removal_text(alert, "the alert's `when` was changed"))
+        if is_flood(alert.key) and not self._is_forgotten(alert.node_id or ""):
+            return replace(alert, end=f"{alert.title}: no longer failing after {lasted_text(alert)}")
         if alert.cause == DEAD:
             is_removed = not self._inhibitor.is_present(alert)
         elif row is None:

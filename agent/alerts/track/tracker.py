@@ -16,6 +16,7 @@ from agent.alerts.collect.view_row import ViewRow
 from agent.alerts.collect.whole_list import WholeList
 from agent.alerts.evaluate.matchers import DEFAULT_RANK, RuleMatcher, has_current_state, is_joining_or_leaving
 from agent.alerts.evaluate.view_rows import ViewRows
+from agent.alerts.group.floods import Floods
 from agent.alerts.group.inhibitor import Inhibitor, LocalNode, is_silent
 from agent.alerts.group.match_groups import MatchGroups
 from agent.alerts.group.partition import Peers
@@ -95,6 +96,7 @@ class AlertTracker:
             known_alerts, lambda key, began_ms: new_alert_id(local_node.mesh, key, began_ms, local_node.node)
         )
         self._groups = MatchGroups(self.timers, self.inhibitor.place)
+        self._floods = Floods(self._groups, self.timers)
         self.resolver = Resolver(known_alerts, self._groups, self.inhibitor, self._is_forgotten)
         self._start_timeouts_s = start_timeouts_s
         self.rules: dict[str, AlertRule] = {}
@@ -290,12 +292,13 @@ class AlertTracker:
         if not self.may_notify:
             self.timers.next_s = 0.0
             return []
+        self._floods.update(lambda key, match: key[0] in owned_rules and self._may_fire(match, now), now)
         changed = self.timers.due_changes(
             now,
             owned_rules.__contains__,
             lambda key, match: self.mutes.covers(key, match, now),
-            lambda match: not (match.is_stale or match.is_recovering) and self.inhibitor.is_sure(match, now),
-            self._may_persist,
+            lambda match: self._may_fire(match, now),
+            lambda alert: self._may_persist(alert) or self._floods.may_persist(alert, now),
         )
         changed = [
             self._complete_fired(a, now) if a.is_firing or a.is_event else self._complete_resolved(a, now)
@@ -305,6 +308,9 @@ class AlertTracker:
         return changed + self._worsening.due_changes(
             self.timers.matches, self.rules, owned_rules, self.state.acks, now
         )
+
+    def _may_fire(self, match: Problem, now: Now) -> bool:
+        return not (match.is_stale or match.is_recovering) and self.inhibitor.is_sure(match, now)
 
     def _may_persist(self, alert: Alert) -> bool:
         """Returns True if the alert should keep firing although its row no longer matches the rule.

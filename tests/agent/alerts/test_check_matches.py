@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from agent.alerts.collect.detail_lines import owned_lines
-from agent.core.lists.checks import CHECKS, LINE_DOWN, CheckHost, LineDown
+from agent.core.lists.checks import CHECKS, LINE_DOWN, NAME, CheckHost, LineDown
 from agent.core.lists.listing import Listing
 from discovery.identity import id_text
 from tests.agent.alerts.one_sender import START_MS, Mesh
@@ -206,3 +206,16 @@ def test_line_that_is_down_is_one_message_for_all_its_hosts_and_checks() -> None
     assert "fail on n1, n2 (502)" in message.text
     mesh.checks = rows
     assert mesh.messages() == [("a", "over", "the line of n1, n2 is back after 20 s")]
+
+
+@pytest.mark.parametrize("spread_s", [0, pytest.param(60, marks=pytest.mark.slow)])
+def test_dead_name_server_is_one_notification_for_two_hundred_checks(spread_s: int) -> None:
+    mesh = watched()
+    names = [f"site-{number}" for number in range(200)]
+    mesh.checks = [check("up", name) for name in names]
+    for state, prefix in (("down", ""), ("up", "over: ")):
+        for number, name in enumerate(names):
+            mesh.checks[number] = check(state, name, group=NAME, group_size=201)
+            mesh.run(spread_s // 10 * (number % 20 == 19))
+        ((_, message),) = mesh.notifications()
+        assert message.title.startswith(f"{prefix}check failed: site-0, ") and "200 checks: " in message.text

@@ -93,14 +93,14 @@ def test_receiver_that_was_down_hears_of_the_last_failure_only() -> None:
 def test_receiver_that_asks_for_a_pause_gets_it_and_then_one_message() -> None:
     mesh = Mesh(DAEMONS)
     mesh.failing["a"] = SendFailure("answered 429", 429, retry_after_s=90)
-    mesh.run_daemons(2, *(f"bad{n}" for n in range(8)), state="failed")
+    mesh.run_daemons(2, *(f"bad{n}" for n in range(5)), state="failed")
     mesh.run(1)
     mesh.failing.clear()
     assert mesh.titles(89) == [] and len(mesh.attempts) == 1
-    assert set(mesh.delivery.reasons().values()) == {"a: answered 429"} and len(mesh.delivery.reasons()) == 8
+    assert set(mesh.delivery.reasons().values()) == {"a: answered 429"} and len(mesh.delivery.reasons()) == 5
     assert all(alert.told_ms is None for alert in mesh.known_alerts.all_firing())
     ((_, message),) = mesh.notifications(1)
-    assert all(f"bad{n}" in message.text for n in range(8))
+    assert all(f"bad{n}" in message.text for n in range(5))
     mesh.run_daemons(3, "one", "two", state="failed")
     assert len(mesh.titles()) == 2
 
@@ -494,10 +494,10 @@ def test_summary_goes_before_a_firing_alert_and_is_not_limited_to_thirty(deliver
     assert (message.is_summary, len(message.notices)) == (True, 31)
 
 
-def test_batch_has_at_most_thirty_alerts_and_none_of_another_batch(delivery):
+def test_batch_is_never_split_and_has_no_alert_of_another_batch(delivery):
     due = [notice(f"{number:02}", batch_key="blog" if number == 1 else "shop") for number in range(33)]
     [message] = delivery.schedule(due, at(0))
-    assert [each.alert.batch_key for each in message.notices] == ["shop"] * 30
+    assert [each.alert.batch_key for each in message.notices] == ["shop"] * 32
 
 
 def test_partial_retry_survives_a_delivery_to_another_receiver(delivery):
