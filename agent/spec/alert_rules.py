@@ -31,7 +31,9 @@ SEARCH_WORDS = frozenset({"contacts", "operators", "orders", "processes", "secre
 CONTACT = re.compile(NAME_PATTERN)
 MAX_FOR_MS = WEEK_MS
 MIN_AGAIN_MS = 1000
-WARNING_BY_DEFAULT = frozenset({"certificate expires", "not watched", "unplanned reboot", "patch report"})
+WARNING_BY_DEFAULT = frozenset(
+    {"certificate expires", "check warning", "not watched", "unplanned reboot", "patch report"}
+)
 
 
 class ReceiverNeeds(NamedTuple):
@@ -79,6 +81,13 @@ class AlertRule(msgspec.Struct, frozen=True, kw_only=True, rename={"for_": "for"
     """The severity of each check that sets one."""
     routing: Routing | None = None
     """Set if routes affect the rule. `to` then has every contact that may get one of the rule's alerts."""
+    lacks_receiver: bool = False
+    """True for a custom rule without `to` or `run` that no route names."""
+
+    @property
+    def has_default_routing(self) -> bool:
+        """True if the rule goes to the contacts and routes of the built-in alerts."""
+        return self.lacks_receiver or (self.builtin and not self.has_own_to)
 
     def as_declared(self) -> AlertRule:
         """Returns the rule as it was before the spec's alert routes and per-check severities were merged into it."""

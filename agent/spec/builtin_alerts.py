@@ -65,6 +65,9 @@ def routed_rules(
     """
     routes_to_url = any(is_url(to) for route in spec.route for to in route.to)
     rules = active_rules(spec.alert, builtin_contacts, any_contact=bool(contacts) or routes_to_url)
+    unrouted = set(rules_without_receiver(spec))
+    default = {"to": sorted(builtin_contacts), "lacks_receiver": True}
+    rules = [msgspec.structs.replace(rule, **default) if rule.name in unrouted else rule for rule in rules]
     severities = {check.name: check.severity for check in spec.check if check.severity}
     if severities:
         rules = [msgspec.structs.replace(rule, check_severities=severities) for rule in rules]
@@ -73,6 +76,13 @@ def routed_rules(
     from agent.spec.routing import with_routes  # late: most meshes have no routes
 
     return with_routes(rules, spec, contacts)
+
+
+def rules_without_receiver(spec: FleetSpec) -> list[str]:
+    """Returns the names of the enabled custom rules without `to`, `run` or a route. They are routed like built-ins."""
+    routed = {name for route in spec.route for name in route.alerts or ()}
+    custom = (alert for alert in spec.alert if alert.enabled and alert.name not in BUILTIN)
+    return [alert.name for alert in custom if alert.to is None and not alert.run and alert.name not in routed]
 
 
 def without_inheritance(spec: FleetSpec, builtins: Collection[str]) -> FleetSpec:

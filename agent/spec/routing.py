@@ -49,7 +49,7 @@ def with_routes(rules: Iterable[AlertRule], spec: FleetSpec, contacts: Collectio
 
 
 def _route_rule(rule: AlertRule, routes: dict[int, RouteSpec], routed_contacts: set[str]) -> AlertRule:
-    if not rule.builtin:
+    if not rule.builtin and not rule.lacks_receiver:
         # A user's rule keeps its own contacts, and gets only the routes that name it.
         applicable = {n: route for n, route in routes.items() if rule.name in (route.alerts or ())}
         return _with_routing(rule, applicable, always=rule.to)

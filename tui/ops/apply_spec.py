@@ -272,7 +272,6 @@ async def spec_warnings(
     warnings += _never_firing_alerts(spec)
     warnings += command_warnings(spec)
     warnings += check_warnings(spec.check, nodes)
-    warnings += _no_contact_warnings(spec)
     warnings += await _security_warnings(target, current, spec)
     warnings += await _token_warnings(target, spec)
     warnings += await _route_warnings(target, current, spec)
@@ -285,17 +284,6 @@ async def spec_warnings(
         *(f"! {warning}" for warning in warnings),
         *await _receiver_warnings(target, spec, text),
     ]
-
-
-def _no_contact_warnings(spec: FleetSpec) -> Iterator[str]:
-    """Yields a warning for each enabled custom alert that has no contact, program or route."""
-    from agent.spec.builtin_alerts import BUILTIN
-
-    routed = {name for route in spec.route for name in route.alerts or ()}
-    for alert in spec.alert:
-        has_receiver = alert.to is not None or alert.run or alert.name in routed
-        if alert.enabled and not has_receiver and alert.name not in BUILTIN:
-            yield f'alert {alert.name}: notifies no contact; add `to = ["CONTACT"]`, or `to = []` to only display it'
 
 
 async def routes_error(target: SpecTarget, spec: FleetSpec) -> str:

@@ -59,18 +59,21 @@ class Candidate(NamedTuple):
 class Capabilities:
     """Encodes and decodes the bits in a member record that say which rules' receivers a node can notify.
 
-    The bits for the spec's rules come first. The bits for built-in alerts and for the heartbeat contacts in `pinged`
-    follow.
+    The bits for the spec's rules come first. The bits for the heartbeat contacts in `pinged`, and for the rules that
+    are routed like built-in alerts, follow.
     """
 
     def __init__(self, rules: Sequence[AlertRule] = (), pinged: Collection[str] = ()) -> None:
         self.needs: dict[str, ReceiverNeeds] = {DEFAULT: ReceiverNeeds()}
-        self.by_alert = {rule.name: self._add(rule, CAPABILITIES_MAX) for rule in rules if not rule.builtin}
+        custom = (rule for rule in rules if not rule.builtin and not rule.lacks_receiver)
+        self.by_alert = {rule.name: self._add(rule, CAPABILITIES_MAX) for rule in custom}
         """Capability by alert name."""
         of_spec = self._of_spec = set(self.needs)
         most = len(of_spec) + FURTHER_MAX
         self.of_pings = self._add(AlertRule(name="", when="", to=list(pinged)), most)
-        self.by_alert |= {rule.name: self._add(rule, most) for rule in rules if rule.builtin}
+        self.by_alert |= {
+            rule.name: self._add(rule, most) for rule in rules if rule.name not in self.by_alert
+        }
         self._bits = AssignmentBits(of_spec)
         self._further_bits = AssignmentBits(self.needs.keys() - of_spec)
         self._further_at = START_BYTES + HASH_BYTES + (len(of_spec) + 7) // 8

@@ -104,7 +104,7 @@ class Router:
             return f"{'escalated by ' if slot.is_escalation else ''}route {slot.route}"
         if receiver.program:
             return "the rule's `run`"
-        if rule is None or not rule.builtin or rule.has_own_to:
+        if rule is None or not rule.has_default_routing:
             return "the rule's `to`"
         if rule.routing is not None and receiver.contact_name not in rule.routing.always:
             return "no route leads to any contact, so all get it"
@@ -121,7 +121,7 @@ class Router:
         keys = {} if timetable is None else timetable.failing_keys(contact)
         if keys:
             return "; ".join(f"route {number}: `{key}` doesn't match" for number, key in keys.items())
-        if not rule.builtin:
+        if not rule.builtin and not rule.lacks_receiver:
             return "neither the rule's `to` nor a route that names the rule has this contact"
         if rule.has_own_to:
             return "the rule has its own `to`, without this contact"

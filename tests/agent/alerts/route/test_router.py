@@ -1,9 +1,13 @@
 """The router is the only place that chooses an alert's receivers."""
 
+import pytest
+
+from agent.alerts.election.notifier_election import Capabilities
 from agent.alerts.records.alert_record import Alert
 from agent.alerts.route.receivers import Receiver
 from agent.alerts.route.router import Router
 from tests.agent.alerts.one_sender import Mesh, rule
+from tests.agent.alerts.test_disk_alerts import disk
 
 
 def test_routing_rule_in_the_router_applies_to_firing_and_resolved_notifications(monkeypatch):
@@ -32,3 +36,30 @@ def test_all_receivers_but_the_listed_exceptions_count_as_notified():
         alias = Receiver("alias", f"url-{name}")
         assert router.was_notified(alert, alias) == (name in "ab")
         assert router.routes_to(["r"], alias, alert, 5) == (name != "d")
+
+
+FULL = '[[alert]]\nname = "full"\nwhen = "disks used>50"\n'
+
+
+@pytest.mark.parametrize(
+    ("spec", "notified"),
+    [
+        (FULL, "ab"),
+        (FULL + "to = []", ""),
+        (FULL + 'to = ["b"]', "b"),
+        (FULL + '[[route]]\nto = ["b"]\nalerts = ["full"]', "b"),
+        (FULL + '[[route]]\nto = ["b"]\nalerts = ["host down"]', "a"),
+        (FULL + 'severity = "warning"\n[[route]]\nto = ["b"]\nseverity = "critical"', "a"),
+        (FULL + '[[route]]\nto = ["a", "b"]\non = "node=n3"', "ab"),
+    ],
+)
+def test_custom_rule_without_a_receiver_is_routed_like_a_built_in_alert(spec, notified):
+    mesh = Mesh(spec, contacts="ab")
+    mesh.disks = [disk(2, state="ok", used=0.6)]
+    assert sorted(mesh.titles()) == [f"{name}: full: /srv on n2" for name in notified]
+
+
+def test_default_routing_leaves_the_election_bits_of_the_spec_unchanged():
+    """Hosts that aren't upgraded yet give such a rule no bit, and must still understand the others."""
+    routed, unrouted = (Capabilities(Mesh(spec, contacts="a").rules) for spec in (FULL, FULL + "to = []"))
+    assert routed.pack(0, routed.needs) == unrouted.pack(0, unrouted.needs)

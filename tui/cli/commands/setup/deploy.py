@@ -175,6 +175,7 @@ async def _deploy(scope: Scope, hosts: Sequence[str], settings: dict[str, Any], 
     from tui.deploy.old_hosts import require_all_old_hosts
     from tui.deploy.procedure import install, preview, target_mesh, without_stolen
     from tui.deploy.python_choice import Planner
+    from tui.deploy.unrouted_rules import name_unrouted_rules
 
     tasks = host_tasks(hosts)
     _check_usage(scope, settings, len(tasks))
@@ -195,6 +196,7 @@ async def _deploy(scope: Scope, hosts: Sequence[str], settings: dict[str, Any], 
         plans = await plan_modes(scope.home, plans, membership)
         require_all_old_hosts(plans, survey)
         await check_access(scope, membership.mesh, plans, survey)
+        has_named_rules = await name_unrouted_rules(membership, plans)
         if scope.options["dry_run"]:
             for plan in plans:
                 preview(plan)
@@ -211,6 +213,8 @@ async def _deploy(scope: Scope, hosts: Sequence[str], settings: dict[str, Any], 
             for note in each.plan.notes():
                 each.task.report(note)
             warn_of_former_keys(scope, each.plan, each.row["id"], survey)
+        if running and not has_named_rules:
+            await name_unrouted_rules(membership, plans)
         behind_nat = await membership.behind_nat()
         if behind_nat:
             print_notice(f"behind NAT, and reached through the other hosts: {some_names(behind_nat)}")

@@ -8,7 +8,6 @@ import hashlib
 import json
 import os
 import time
-import tomllib
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import SimpleNamespace
@@ -504,11 +503,3 @@ def test_answer_no_sends_nothing(qd: Qd, agent: JudgingAgent, monkeypatch: pytes
     monkeypatch.setattr("click.confirm", lambda text, **_: bool(asked.append(text)))
     assert qd(SPEC) == 1 and asked == ["apply it?"] and agent.asked == [] and "signed as SHA256:" in qd.err
     assert qd(SPEC, "--yes") == 0 and len(asked) == 1
-
-
-def test_alert_that_notifies_nobody_gets_a_warning(agent: JudgingAgent, qd: Qd) -> None:
-    for keys, warns in (("", True), ("to = []", False), ("enabled = false", False)):
-        assert qd(f'[[alert]]\nname = "hot"\nwhen = "fleet temperature>85"\n{keys}', "--dry-run") == 0
-        assert ("notifies no contact" in qd.out) is warns
-    example = tomllib.loads((Path(__file__).parents[5] / "examples/homelab.toml").read_text(encoding="utf-8"))
-    assert all(alert["to"] for alert in example["alert"])
