@@ -23,6 +23,8 @@ from agent.process.shutdown import Shutdown
 from discovery.gossip_pool import GossipPool
 from discovery.lifecycle import State
 from discovery.member import Member
+from discovery.time_units import DAY_MS
+from discovery.versions import runs_this_version
 
 logger = logging.getLogger(__name__)
 
@@ -30,6 +32,12 @@ logger = logging.getLogger(__name__)
 AGREE_S = 2.0
 """Seconds after a change of this node's capabilities in which the others may not have published theirs yet."""
 STEP_BACK_EVERY_S = 300.0
+HEAD_START_MS = 1000 * DAY_MS
+"""Time by which an agent backdates its start, so that it outranks the hosts that aren't upgraded yet.
+
+As the notifier, such a host would miss the alerts of the rules that it doesn't have, or resolve them as removed. Raise
+this in each release that changes the built-in rules.
+"""
 
 
 class Candidacy:
@@ -39,7 +47,8 @@ class Candidacy:
         self._pool = pool
         self._life = life
         self._inventory = inventory
-        self._start_ms = self._since_ms = start_ms
+        self._start_ms = start_ms
+        self._since_ms = start_ms - HEAD_START_MS
         self._started_s = time.monotonic()
         self.has_wrong_clock = was_set_back(start_ms)
         self._capabilities = Capabilities()
@@ -72,7 +81,7 @@ class Candidacy:
         self.has_wrong_clock = is_wrong
         logger.debug("notifier election: disk unwritable: %s, clock wrong: %s", is_behind, is_wrong)
         if self._since_ms != STOPPED:  # the node that took over stays the sender
-            self._since_ms = wall_ms()
+            self._since_ms = wall_ms() - HEAD_START_MS
         self._read_all_members()
         self._publish()
         return True
@@ -185,7 +194,9 @@ class Candidacy:
         """
         if time.monotonic() - self._stepped_back_s < STEP_BACK_EVERY_S:
             return False
-        self._since_ms = wall_ms()
+        hosts = (member.record for member in self._pool.swim.present.values() if member.record.is_host)
+        # During an upgrade, the only standby may be a host without the head start.
+        self._since_ms = wall_ms() - (HEAD_START_MS if all(map(runs_this_version, hosts)) else 0)
         self._stepped_back_s = time.monotonic()
         return self._publish()
 

@@ -38,6 +38,7 @@ from agent.core.lists.contacts import AlertGap
 from agent.core.ops.secret_args import ReportTimes
 from agent.core.restrictions import READ_ONLY, Effect, refusal_reason
 from agent.core.rights import ADMIN
+from agent.mesh.federation.fanout import Fanout
 from agent.process.event_log import wall_ms
 from agent.process.tasks import Tasks
 from agent.process.ticker import longer_when_idle, tick
@@ -96,6 +97,7 @@ class AlertManager:
         candidacy: Candidacy,
         engine: Engine,
         chains: NodeChains,
+        fanout: Fanout,
         make_loop: Callable[[AlertManager], Loop],
         daemons_by_spec: Callable[[int], set[str]],
         make_sender: Callable[[AlertManager, str, ReportTimes, int], Sender],
@@ -132,7 +134,7 @@ class AlertManager:
         self._acked: Mapping[str, Acked] = {}
         self._loop: Loop | None = None
         self._tasks = Tasks("alerts")
-        self._store = AlertStore(chains, self.known_alerts, self._tasks, self._on_write_refused)
+        self.store = AlertStore(chains, self.known_alerts, fanout, self._tasks, self._on_write_refused)
         self._pings = Pings(self.contacts, self._tasks, self._is_pinging, self._hand_over_pings)
         self._reports = Reports(self._tasks, self.is_reporting, partial(make_sender, self))
         self._contacts_check: asyncio.Task[None] | None = None
@@ -191,7 +193,7 @@ class AlertManager:
         self.capabilities = Capabilities(rules, self._pinged)
         self._candidacy.set_capabilities(self.capabilities)
         self._tasks.spawn(self._check_programs())
-        self._store.read_chain()
+        self.store.read_chain()
         self.contacts_changed()
         if self._loop is not None:
             self._loop.apply_rules()
@@ -231,7 +233,7 @@ class AlertManager:
     def chain_changed(self) -> None:
         """Reads new alert records and wakes the loop."""
         if self.spec or self.known_alerts.alerts:
-            self._store.read_chain()
+            self.store.read_chain()
             if self._loop is not None:
                 self._loop.wake()
 
@@ -345,7 +347,7 @@ class AlertManager:
         """Periodically rechecks contact files and programs, and retries failed writes of alert records."""
         while self._needs_sender or self._loop is not None:
             await tick(longer_when_idle(CONTACTS_CHECK_S))
-            await self._store.retry_writes()
+            await self.store.retry_writes()
             await self._check_programs()
 
     async def _check_programs(self) -> None:
@@ -364,30 +366,19 @@ class AlertManager:
 
     # --- the chain
 
-    def _on_write_refused(self, alerts: list[Alert], error: Refused) -> None:
-        """Handles a failed write of alert records: emits an event, and lets another host take over sending.
-
-        If no other host can take over, this node keeps sending. The alerts stay in memory for a retry, except for new
-        alerts that the next notifier will fire itself.
-        """
+    def _on_write_refused(self, error: Refused) -> None:
+        """Emits an event about a failed write of alert records, and lets a host with free space take over sending."""
         self._context.events.emit("journal.refused", reason=f"alerts: {error.sentence}")
-        has_changed = self._update_penalty()
-        for alert in alerts:
-            if alert.id in self.known_alerts.alerts or self.is_notifier(alert.name):
-                self._store.keep_for_retry(alert)
-            else:
-                has_changed = True
-                self._end_loop()  # The loop wrongly assumes that the dropped alert has fired.
-        if has_changed:
+        if self._update_penalty():
             self._update_role()
 
     async def commit(self, alerts: Iterable[Alert]) -> None:
         """Writes alert records to the replicated log."""
-        await self._store.commit(alerts)
+        await self.store.commit(alerts)
 
     async def catch_up(self) -> None:
         """Fetches the latest alert and report records from other nodes."""
-        await self._store.catch_up()
+        await self.store.catch_up()
 
     async def last_daemons(self, node: str) -> list[str]:
         """Returns the names of the daemons that are affected by a node's death.
@@ -536,7 +527,7 @@ class AlertManager:
         senders = {
             rule.name: self.count_able(rule.name)
             for rule in self.spec.values()
-            if (rule.to or rule.run) and (rule.has_own_to or not rule.builtin)
+            if (rule.to or rule.run) and not rule.has_default_routing
         }
         results += check_alerting(
             self.spec.values(), senders, self.contacts, self.capabilities.needs.values(), self.failures()

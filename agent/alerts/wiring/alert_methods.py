@@ -277,6 +277,8 @@ class AlertMethods:
 
     async def own_alerts(self, link: Link, request: OwnAlertsRequest) -> OwnListResponse:
         """Returns the alert rows known to this node. If the request sets `mesh`, also queries the mesh's notifiers."""
+        if "records" in request and link.login.kind == MEMBER:
+            return {"rows": self._alerts.store.records(only_unwritten=request["records"] == "unwritten")}
         if request.get("mesh"):
             return {"rows": (await self._mesh_rows(request.get("id")))[0]}
         return {"rows": self._own_rows(request.get("id"))}

@@ -12,6 +12,7 @@ from agent.alerts.wiring.alert_manager import AlertManager
 from agent.context.node_context import NodeContext
 from agent.core.ops.secret_args import ReportTimes
 from agent.jobs.job_state import Turns
+from agent.mesh.federation.fanout import Fanout
 from agent.mesh.inventory.inventory import Inventory
 from agent.process.shutdown import Shutdown
 from agent.programs.engine import Engine
@@ -36,6 +37,7 @@ def make_alerts(
     life: Shutdown,
     engine: Engine,
     chains: NodeChains,
+    fanout: Fanout,
     view: MemberRows,
     inventory: Inventory,
     others: Callable[[], RemoteRows],
@@ -82,6 +84,7 @@ def make_alerts(
         Candidacy(pool, life, inventory, context.start_ms),
         engine,
         chains,
+        fanout,
         make_loop,
         daemons_by_spec,
         make_sender,

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 
 import msgspec
 
 from agent.alerts.records.alert_record import RECORD_KIND, Alert, KnownAlerts, merge_records, record_batches
 from agent.chain.hlc import Position, parse_stamp
 from agent.chain.replication.feed_server import ALERTS, Peer
+from agent.core.api.alerts import OWN_ALERTS, OwnAlertsRequest
+from agent.core.api.lists import Row
+from agent.mesh.federation.fanout import Fanout, rows_of
 from agent.process.event_log import wall_ms
 from agent.process.tasks import Tasks
 from agent.programs.node_chains import NodeChains
@@ -18,6 +21,7 @@ from discovery.bounded_dict import BoundedDict
 from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError, Refused, RemoteError
 from discovery.identity import node_id
+from discovery.member import Member
 
 logger = logging.getLogger(__name__)
 
@@ -31,17 +35,19 @@ CATCH_UP_PEERS = 8
 
 
 class AlertStore:
-    """Keeps `known_alerts` in sync with the alerts chain. `on_refused` receives the alerts of each failed write."""
+    """Keeps `known_alerts` in sync with the alerts chain. `on_refused` is called after each failed write."""
 
     def __init__(
         self,
         chains: NodeChains,
         known_alerts: KnownAlerts,
+        fanout: Fanout,
         tasks: Tasks,
-        on_refused: Callable[[list[Alert], Refused], None],
+        on_refused: Callable[[Refused], None],
     ) -> None:
         self._chains = chains
         self._known_alerts = known_alerts
+        self._fanout = fanout
         self._tasks = tasks
         self._on_refused = on_refused
         self._unwritten: set[str] = set()
@@ -110,7 +116,10 @@ class AlertStore:
                 try:
                     await self._chains.replicas.commit(ALERTS, RECORD_KIND, body, timeout_s=COMMIT_WAIT_S)
                 except Refused as error:
-                    self._on_refused(merged, error)
+                    self._unwritten.update(alert.id for alert in merged)
+                    for alert in merged:
+                        self._keep_in_memory(alert)
+                    self._on_refused(error)
                 self.read_chain()
 
     async def retry_writes(self) -> None:
@@ -120,10 +129,12 @@ class AlertStore:
             self._unwritten = set()
             await self.commit(filter(None, map(self._known_alerts.alerts.get, ids)))
 
-    def keep_for_retry(self, alert: Alert) -> None:
-        """Keeps an alert in memory after a failed write, until `retry_writes` stores it."""
-        self._keep_in_memory(alert)
-        self._unwritten.add(alert.id)
+    def records(self, *, only_unwritten: bool) -> list[Row]:
+        """Returns the alerts in memory, for a node that takes over sending."""
+        alerts = self._known_alerts.alerts.values()
+        return [
+            msgspec.to_builtins(each) for each in alerts if not only_unwritten or each.id in self._unwritten
+        ]
 
     async def catch_up(self) -> None:
         """Fetches the latest alert records from other nodes, because the previous notifier's last writes may be
@@ -138,7 +149,23 @@ class AlertStore:
 
         if others:
             syncs = [asyncio.ensure_future(sync_from(member)) for member in others]
+            syncs.append(asyncio.ensure_future(self._fetch_from_memory({member.id for member in others})))
             _, late = await asyncio.wait(syncs, timeout=CATCH_UP_S)
             for task in late:
                 task.cancel()
         self.read_chain()
+
+    async def _fetch_from_memory(self, node_ids: Container[int]) -> None:
+        """Fetches the alerts that a full disk keeps out of the chain, on these nodes or here.
+
+        This node would otherwise fire them again under new ids, and resolve only those.
+        """
+        request = OwnAlertsRequest(records="all" if ALERTS in self._chains.store.unwritable else "unwritten")
+
+        async def fetch(member: Member) -> None:
+            responses = await self._fanout.call_all([member], OWN_ALERTS, request, CATCH_UP_S)
+            for _, response in responses.received:
+                self._known_alerts.adopt(rows_of(response))
+
+        # One call each, so that a node that doesn't respond can't hold back the others' alerts.
+        await asyncio.gather(*(fetch(each) for each in self._fanout.live_members() if each.id in node_ids))

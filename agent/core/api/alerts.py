@@ -1,6 +1,6 @@
 """Methods about alerts and contacts."""
 
-from typing import NotRequired, TypedDict
+from typing import Literal, NotRequired, TypedDict
 
 from agent.core.api.lists import OwnListResponse
 from discovery.rpc import Empty, Method
@@ -11,6 +11,8 @@ class OwnAlertsRequest(TypedDict):
     """True requests the alerts of the node's whole mesh."""
     id: NotRequired[str]
     """Requests only this alert, with its timeline and decisions."""
+    records: NotRequired[Literal["unwritten", "all"]]
+    """Requests alert records instead of rows. Only for members; `unwritten` records are missing from the chain."""
 
 
 OWN_ALERTS = Method("own_alerts", OwnAlertsRequest, OwnListResponse)

@@ -185,6 +185,8 @@ class Chain:
                 other.alerts.chain_changed()
 
     async def sync(self, member, chain):
+        if chain in self.unwritable:
+            return
         for writer, feed in member.chain.by_writer.items():
             self.by_writer[writer] = max(feed, self.by_writer.get(writer, []), key=len)
 
@@ -225,13 +227,13 @@ class Host:
         )
         self.context = self._make_context()
         lists = SimpleNamespace(gather=self._gather, ask=self._ask_contacts)
-        self.alerts = self._make_alerts(lists)
-        fanout = SimpleNamespace(
+        fanout = self._fanout = SimpleNamespace(
             live_members=lambda: list(self.swim.present.values()),
             live_nodes=lambda mesh: asyncio.sleep(0, []),
             away_notes=lambda *_: [],
             call_all=self._ask,
         )
+        self.alerts = self._make_alerts(lists)
         self.methods = AlertMethods(self.context, self.alerts, fanout, None)
         self.contact_methods = ContactMethods(self.context, self.alerts, fanout, lists)
 
@@ -280,6 +282,7 @@ class Host:
             life=self.life,
             engine=SimpleNamespace(has_started=True, loop=self, publish_nowait=self.reported_failures.append),
             chains=SimpleNamespace(store=self.chain, replicas=self.chain, spec_record=None, admin=admin),
+            fanout=self._fanout,
             view=SimpleNamespace(planned={}, row=lambda member, now, others: member.row()),
             inventory=inventory,
             others=lambda: RemoteRows("alpha", federation, details, lambda: self.alerts.spec.values()),
@@ -329,6 +332,7 @@ class Host:
         self.is_running = True
         self.context.start_ms = wall_ms()
         self.alerts = self._make_alerts(SimpleNamespace(gather=self._gather, ask=self._ask_contacts))
+        self.methods = AlertMethods(self.context, self.alerts, self._fanout, None)
         self.publish(state=State.ALIVE)
         self.alerts.apply_spec(self.cluster.spec)
         self.alerts.admin_changed(self.cluster.state)

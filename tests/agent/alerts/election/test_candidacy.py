@@ -6,11 +6,12 @@ from unittest.mock import Mock
 
 import pytest
 
-from agent.alerts.election.candidacy import Candidacy
+from agent.alerts.election.candidacy import HEAD_START_MS, Candidacy
 from agent.alerts.election.notifier_election import DEFAULT, WRONG_CLOCK, Capabilities
 from agent.chain.replication.feed_server import ADMIN, ALERTS
 from agent.process.event_log import wall_ms
 from discovery.lifecycle import Cause, CauseCode, State
+from discovery.versions import LEVEL
 from tests.agent.alerts.fake_cluster import Host, contact
 from tests.agent.alerts.one_sender import NO_ROUTE, rule
 from tests.agent.alerts.test_disk_alerts import disk
@@ -234,4 +235,47 @@ async def test_wrong_clock_gets_the_larger_penalty(cluster, is_behind):
     candidacy = candidacy_of(host)
     host.publish(causes=[Cause(CauseCode.CLOCK)])
     candidacy.set_behind(is_behind)
-    assert host.record.tells == Capabilities().pack(wall_ms(), [DEFAULT], handicap=WRONG_CLOCK)
+    assert host.record.tells == Capabilities().pack(
+        wall_ms() - HEAD_START_MS, [DEFAULT], handicap=WRONG_CLOCK
+    )
+
+
+async def upgrade_last_host(cluster, monkeypatch):
+    """Starts three hosts of the previous release, and then restarts n3 with this one."""
+    with monkeypatch.context() as patch:
+        patch.setattr("agent.alerts.election.candidacy.HEAD_START_MS", 0)
+        hosts = await cluster.start(DISK)
+    for host in hosts[:2]:
+        host.publish(level=LEVEL - 1)
+    await hosts[2].die()
+    hosts[2].start_again()
+    await asyncio.sleep(20)
+    return hosts
+
+
+@virtual_time
+async def test_upgraded_host_takes_over_from_the_others(cluster, monkeypatch):
+    hosts = await upgrade_last_host(cluster, monkeypatch)
+    assert [host.alerts.notifiers("disk") for host in hosts] == [[3, 1]] * 3
+
+
+@virtual_time
+async def test_only_upgraded_host_hands_over_if_it_reaches_no_receiver(cluster, monkeypatch):
+    await upgrade_last_host(cluster, monkeypatch)
+    cluster.failures["n3"] = NO_ROUTE
+    cluster.rows["disks"] = [disk(2)]
+    assert await cluster.routes(90) == ["n1 to a"]
+
+
+@pytest.mark.parametrize("has_booted_alone", [False, True])
+@virtual_time
+async def test_return_of_the_only_host_that_can_send_a_rule_is_no_removal(cluster, has_booted_alone):
+    first, *_ = await cluster.start(rule("gone", "fleet state:dead", to="b"))
+    first.write_contact("b")
+    await asyncio.sleep(20)
+    await first.die()
+    await asyncio.sleep(60)
+    first.start_again()
+    await asyncio.sleep(60)
+    (alert,) = first.alerts.known_alerts.alerts.values()
+    assert alert.end.startswith("n1 is back") and not alert.removed

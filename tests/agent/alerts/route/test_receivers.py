@@ -95,7 +95,7 @@ def test_results_keep_the_start_of_a_failure_and_are_dropped_with_their_contact(
 def test_settings_of_a_node_limit_its_urls_and_programs(cluster, settings, usable):
     context = Host(cluster, 1).context
     vars(context.settings).update(settings)
-    contacts = AlertManager(context, None, None, None, None, None, AsyncMock()).contacts
+    contacts = AlertManager(context, None, None, None, None, None, None, AsyncMock()).contacts
     rule = AlertRule(name="x", when="fleet", to=[URL], run=["page"])
     assert [not each.problem for each in contacts.receivers_for(rule)] == usable
     assert [

@@ -25,6 +25,7 @@ from agent.spec.spec_file import AlertSpec, FleetSpec
 from discovery.errors import Refused
 from tests.agent.alerts.fake_cluster import Host, contact
 from tests.agent.alerts.one_sender import rule
+from tests.agent.alerts.test_disk_alerts import disk
 from tests.agent.alerts.virtual_time import virtual_time
 
 
@@ -46,7 +47,7 @@ def test_daemons_of_a_dead_host_include_those_that_maintenance_had_stopped(tmp_p
     nothing: Any = None
     belonging = {2: {"api", "web"}}
     alerts = AlertManager(
-        context, nothing, nothing, chains, nothing, belonging.__getitem__, lambda *_: nothing
+        context, nothing, nothing, chains, nothing, nothing, belonging.__getitem__, lambda *_: nothing
     )
     assert asyncio.run(alerts.last_daemons("0000000000000002")) == ["api", "db", "web"]
 
@@ -98,13 +99,29 @@ async def test_catching_up_survives_bad_peers_and_skips_invalid_and_expired_reco
     assert never.cancelled()
 
 
+@pytest.mark.parametrize(
+    "changes",
+    [
+        ("1 full", "2 full", "problem", "2 free", "1 free"),
+        ("1 full", "problem", "2 full", "1 free"),
+        ("1 full", "2 full", "problem", "1 free", "1 full", "2 free", "2 full"),
+    ],
+)
 @virtual_time
-async def test_notifier_with_a_full_disk_keeps_updates_and_leaves_new_alerts_to_the_standby(cluster):
-    first, _ = await cluster.start(DISK, size=2)
-    await first.alerts.commit([ALERT])
-    first.chain.unwritable.add(ALERTS)
-    await first.alerts.commit([replace(ALERT, told_ms=5), replace(ALERT, id="new")])
-    assert [(each.id, each.told_ms) for each in first.alerts.known_alerts.all_firing()] == [("x", 5)]
+async def test_problem_has_one_id_however_the_state_disks_fill(cluster, changes):
+    hosts = await cluster.start(DISK, size=2)
+    for change in changes:
+        number, _, state = change.partition(" ")
+        if change == "problem":
+            cluster.rows["disks"] = [disk(2)]
+        else:
+            hosts[int(number) - 1].chain.unwritable = {ALERTS} if state == "full" else set()
+        await asyncio.sleep(40)
+    cluster.rows["disks"] = [disk(2, state="ok")]
+    sent = [each.fields for _, each in await cluster.notifications(60)]
+    assert [fields["state"] for fields in sent] == ["firing", "over"]
+    assert sent[0]["id"] == sent[1]["id"]
+    assert sum(host.events.count("alert.firing") for host in hosts) == 1
 
 
 @virtual_time
