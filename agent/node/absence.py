@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from agent.chain.admin.admin_state import Planned
+from agent.chain.admin.planned_mutes import mute_left_ms
 from agent.core.settings.config import Settings
 from agent.mesh.inventory.inventory_entry import UNTRACKED_KIND
 from agent.programs.reconciler.node_lifecycle import NodeLifecycle
@@ -34,20 +35,14 @@ def absence_after_goodbye_s(
 ) -> int:
     """Returns how many seconds a node that shuts down now may stay offline, or 0 if its absence is never a problem.
 
-    A node that an operator killed isn't expected back. A drain or maintenance extends the time to its scheduled end,
-    which `planned` has by op name. `rebooting` means that a job is rebooting the host.
+    A node that an operator killed isn't expected back. A drain or maintenance extends the time to the end of its mute.
+    `planned` has such work by op name. `rebooting` means that a job is rebooting the host.
     """
     allowed_s = allowed_absence_s(settings)
-    out_of_service = {"drain": lifecycle.drain is not None, "maintenance": lifecycle.maintenance.draining}
     if killed or not allowed_s:
         return 0
     if rebooting:
         return REBOOT_S
-    for name, is_active in out_of_service.items():
-        if not is_active:
-            continue
-        until_ms = planned[name].as_of(now_ms).until_ms if name in planned else None
-        if until_ms is None:  # the work has no scheduled end
-            return 0
-        allowed_s = max(allowed_s, round((until_ms - now_ms) / 1000))
-    return allowed_s
+    is_out_of_service = lifecycle.drain is not None or lifecycle.maintenance.draining
+    muted_ms = mute_left_ms(planned, now_ms) if is_out_of_service else None
+    return max(allowed_s, round((muted_ms or 0) / 1000))

@@ -40,7 +40,6 @@ from agent.core.lists.unwatched import (
     ListedUnwatched,
 )
 from agent.core.noisy_units import matches_any
-from agent.core.planned_work import is_planned
 from agent.core.reading import READ_TIMEOUT_S
 from agent.mesh.federation.fanout import Fanout, node_fields, rows_of
 from agent.process.event_log import wall_ms
@@ -105,10 +104,9 @@ class Unwatched:
 
     async def own(self, query: Query) -> Report[ListedUnwatched]:
         """Returns this host's monitoring gaps. `query.all` adds the sources that are monitored or ignored."""
-        record = self._swim.local.record
         more: OwnExtras = {OF_MESH: msgspec.to_builtins(self._own_mesh_rows())}
-        if not record.is_host or is_planned(record, record.state):
-            unread = [UnreadSource(AGENT, "it is out of service")] if query.all else []
+        if not self._swim.local.record.is_host:
+            unread = [UnreadSource(AGENT, "it is not a host")] if query.all else []
             return Report([], more=more, unread=unread)
 
         await self._sources.refresh(query)
@@ -200,7 +198,7 @@ class Unwatched:
         for member in await self._fanout.live_nodes(query.mesh):
             record = member.record
             node = node_fields(member)
-            if record.name not in missing.silent or not record.is_host or is_planned(record, member.state):
+            if record.name not in missing.silent or not record.is_host:
                 continue
             since_s = max(member.since, self._silent_since.setdefault(node["node_id"], now))
             row = ListedUnwatched(

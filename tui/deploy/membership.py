@@ -19,6 +19,7 @@ from agent.core.lists.daemons import DAEMONS
 from agent.core.lists.listing import Query
 from agent.core.lists.nodes import ListedNode
 from agent.core.lists.operators import OPERATORS, ListedOperator
+from agent.core.quantities import YEAR_MS
 from agent.core.settings.option_parsers import host_port
 from agent.mesh.admission.bootstrap import create_mesh, read_seeds
 from agent.mesh.admission.genesis_file import check_first_keys, trusted_first_keys
@@ -484,7 +485,7 @@ class MeshMembership:
             return
         # `end_watches` follows, and reports its failures
         with log_and_ignore(logger, "draining the node", QuarterdeckError):
-            await self._act(await self.client(), "drain", node, {})
+            await self._act(await self.client(), "drain", node, {"for_ms": YEAR_MS})
 
     async def end_watches(self) -> dict[str, str]:
         """Asks the operator's other meshes to stop monitoring this mesh. Returns the error messages by mesh name."""

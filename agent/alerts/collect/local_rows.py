@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from typing import NamedTuple
 
+from agent.chain.admin.planned_mutes import mute_left_ms
 from agent.core.api.lists import Row
-from agent.core.planned_work import is_planned
+from agent.core.planned_work import DEFAULT_MUTE_MS, is_planned
 from agent.jobs.job_state import Turns
 from agent.mesh.inventory.inventory import Inventory
 from agent.mesh.inventory.inventory_entry import UNTRACKED_KIND
@@ -20,6 +22,15 @@ from discovery.swim import Swim
 EXIT_MUTED_S = 60.0
 """Time for which a node counts as planned work after `qd maintenance exit`. The node stays in that stage until its
 daemons are healthy, so without a limit a broken daemon would mute its own alert."""
+
+
+class _Work(NamedTuple):
+    """The planned work on one node."""
+
+    stage: str
+    """`updating`, `exiting` (maintenance) or `drained`."""
+    seen_s: float
+    """Monotonic time at which this node first saw the stage."""
 
 
 class LocalRows:
@@ -41,13 +52,12 @@ class LocalRows:
         self._version = -1
         self._own_record = swim.local.record
         self.planned: set[str] = set()
-        """Ids of the nodes in planned work."""
-        self._exit_deadlines: dict[str, float] = {}
-        """Monotonic time until which each node that is exiting maintenance counts as planned work."""
+        """Ids of the nodes whose alerts are muted by planned work."""
+        self._work: dict[int, _Work] = {}
 
     def has_changes(self) -> bool:
         """Returns True if a member or this node's record has changed since the last call of `changes`."""
-        if self._overdue_exits():
+        if self.planned != self._muted_nodes():
             return True
         return bool(self._changed_members) or self._own_record is not self._swim.local.record
 
@@ -74,7 +84,7 @@ class LocalRows:
         now = time.monotonic()
         rows, gone = self._member_changes(changed, now)
         self._add_inventory_changes(rows, gone, now, every_row=every_row)
-        self.planned -= self._overdue_exits()
+        self.planned = self._muted_nodes()
         return list(rows.values()), {id_text(node) for node in gone - rows.keys()}
 
     def _member_changes(self, nodes: set[int], now: float) -> tuple[dict[int, Row], set[int]]:
@@ -92,7 +102,7 @@ class LocalRows:
             row["away"] = node in self._away
             if row["kind"] == UNTRACKED_KIND and row["state"] == State.DEAD.word:
                 row["state"] = State.LEAVING.word  # Closing a console's window isn't a failure.
-            self._note_planned(member.record, member.state, row)
+            self._note_planned(member.record, member.state)
             rows[node] = row
         return rows, gone
 
@@ -112,23 +122,34 @@ class LocalRows:
                 continue
             if every_row or node in gone or self._away.get(node) != entry.row_version:
                 rows[node] = self._member_rows.missing_row(entry, now, wall_ms())
-                self._note_planned(entry.record, State.DEAD, rows[node])
+                self._note_planned(entry.record, State.DEAD)
         gone.update(self._away.keys() - entries.keys() - self._swim.members.keys())
         self._away = {node: entry.row_version for node, entry in entries.items()}
 
-    def _note_planned(self, record: Record, state: State, row: Row) -> None:
-        node_id = id_text(record.id)
-        if is_planned(record, state, overdue=row.get("overdue") is True):
-            self.planned.add(node_id)
-        else:
-            self.planned.discard(node_id)
-        has_other_planned_work = record.state in (State.DRAINING, State.UPDATING)
-        if record.maintenance == "exiting_maintenance" and not has_other_planned_work:
-            self._exit_deadlines.setdefault(node_id, time.monotonic() + EXIT_MUTED_S)
-        else:
-            self._exit_deadlines.pop(node_id, None)
+    def _note_planned(self, record: Record, state: State) -> None:
+        if not is_planned(record, state):
+            self._work.pop(record.id, None)
+            return
+        stage = _stage_of(record)
+        if record.id not in self._work or self._work[record.id].stage != stage:
+            self._work[record.id] = _Work(stage, time.monotonic())
 
-    def _overdue_exits(self) -> set[str]:
-        """Returns the ids of the nodes that are still in planned work after their deadline to exit maintenance."""
-        now = time.monotonic()
-        return {node for node, deadline in self._exit_deadlines.items() if deadline <= now} & self.planned
+    def _muted_nodes(self) -> set[str]:
+        return {id_text(node) for node, work in self._work.items() if self._is_muted(node, work)}
+
+    def _is_muted(self, node: int, work: _Work) -> bool:
+        lasted_s = time.monotonic() - work.seen_s
+        if work.stage == "exiting":
+            return lasted_s < EXIT_MUTED_S
+        left_ms = mute_left_ms(self._member_rows.planned.get(node, {}), wall_ms())
+        if work.stage == "drained" and left_ms is not None:
+            return left_ms > 0
+        # No operator has planned the end of an update, or of the drain that a failed update or a job leaves behind.
+        return lasted_s * 1000 < DEFAULT_MUTE_MS
+
+
+def _stage_of(record: Record) -> str:
+    if record.state is State.UPDATING:
+        return "updating"
+    is_exiting = record.maintenance == "exiting_maintenance" and record.state is not State.DRAINING
+    return "exiting" if is_exiting else "drained"

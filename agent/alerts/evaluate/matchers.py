@@ -20,6 +20,7 @@ from agent.core.host_metrics import HOST_METRICS, Unit
 from agent.core.lists import LISTS
 from agent.core.lists.daemons import SERVICE_FAILED
 from agent.core.lists.disks import DISKS, FULL
+from agent.core.lists.hardware import HARDWARE
 from agent.core.lists.problem import CAUSES_MAX, CUT_OFF, DAEMON, DEAD, Problem, Rank, same_row_key
 from agent.host.disks.space import FULL_FROM
 from agent.spec.alert_rules import AlertRule, with_view
@@ -210,6 +211,8 @@ class RuleMatcher:
         self._symptom = _symptom_text(locator)
         """The condition without the terms that only select rows by name, location or state."""
         self._columns = columns
+        self.is_about_storage: bool = self.view in (DISKS.name, HARDWARE.name) or "disk" in self._metrics
+        """True if the condition tests disks or hardware, whose alerts planned work doesn't mute."""
         self._tests_load = bool(columns & LOAD_COLUMNS)
         """True if the condition tests load, such as CPU use. Such an alert is independent of a daemon's failure."""
         self.needs_recheck = any(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Mapping
+from collections.abc import Callable, Container, Mapping, Sequence
 from typing import Any
 
 from agent.alerts.collect.event_rows import OUTAGE
@@ -62,8 +62,12 @@ class AlertMutes:
     def is_planned(self, key: AlertKey, about: Alert | Problem) -> bool:
         """Returns True if planned work mutes an alert or a match. That needs such work on each of its hosts."""
         matcher = self._matchers().get(key[0])
-        if about.cause == DAEMON and self._muting.is_in_image_job(about.node_id, about.subject):
-            return True
+        if matcher is not None and matcher.is_about_storage:
+            return False
+        if about.cause == DAEMON:
+            services: Sequence[Alert | Problem] = self._groups.matches_of(key) or [about]
+            if all(self._muting.is_in_image_job(about.node_id, each.subject) for each in services):
+                return True
         is_check = matcher is not None and matcher.view == "checks"
         match = self._timers.matches.get(key)
         return all(

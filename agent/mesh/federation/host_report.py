@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 from agent.chain.admin.admin_state import Planned
+from agent.chain.admin.planned_mutes import mute_left_ms
 from agent.core.planned_work import is_planned
 from discovery.member import Record
 from discovery.summary import GRACE_MAX_S, HostReport
@@ -34,7 +35,7 @@ def running_host_grace_s(
 ) -> int | None:
     """Returns how many seconds a running host may go offline without causing an outage; None for no limit.
 
-    The result is normally 0. A drain or maintenance in `planned` extends it to the scheduled end.
+    The result is normally 0. A drain or maintenance in `planned` extends it to the end of its mute.
 
     `may_be_stopping` is True if the node that publishes the mesh's summary is shutting down. If the summaries then
     stop, this host is assumed to have been shut down too, so it gets its `back_within` time to return.
@@ -48,9 +49,4 @@ def running_host_grace_s(
         grace_s = record.back_within_s
     if not is_planned(record, record.state):
         return grace_s
-    for work in planned.keys() & {"drain", "maintenance"}:
-        remaining_s = seconds_until(planned[work].as_of(now_ms).until_ms, now_ms)
-        if remaining_s is None:
-            return None
-        grace_s = max(grace_s, remaining_s)
-    return grace_s
+    return max(grace_s, round((mute_left_ms(planned, now_ms) or 0) / 1000))

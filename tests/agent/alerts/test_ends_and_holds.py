@@ -372,7 +372,8 @@ def test_failed_undo_is_an_event():
 
 def test_turn_that_is_overdue_mutes_no_longer():
     mesh = watched()
-    mesh.planned, mesh.disks = {id_text(2)}, [FULL]
+    mesh.planned = {id_text(2)}
+    mesh.run_daemons(2, "web", state="crash_looping")
     assert mesh.titles(200) == []
     mesh.overdue = mesh.planned
-    assert mesh.titles(5) == ["a: disk full: /srv on n2"]
+    assert mesh.titles(5) == ["a: service failed: web on n2"]

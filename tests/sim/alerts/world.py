@@ -28,6 +28,8 @@ from agent.alerts.records.moment import Now
 from agent.alerts.records.send_attempt import SendFailure
 from agent.alerts.route.receivers import Receiver
 from agent.alerts.track.tracker import AlertTracker
+from agent.chain.admin.admin_state import Planned
+from agent.chain.admin.planned_mutes import mute_left_ms
 from agent.chain.hlc import Position
 from agent.spec.alert_rules import AlertRule
 from agent.views.daemons import DaemonRow
@@ -92,6 +94,8 @@ class World:
         self.sites_without_line: set[int] = set()
         self.is_split = False
         """True while the sites can't reach each other, but can reach the receivers."""
+        self.planned: dict[int, dict[str, Planned]] = {}
+        """The operators' drains, by host. A drain that isn't listed mutes its host for as long as it lasts."""
         self.rejects = False
         """True if a firewall rejects connections across a cut, so that the hosts beyond it seem to have exited."""
         self.failing: dict[str, SendFailure] = {}
@@ -315,7 +319,9 @@ class Agent:
                 changed.append(
                     row | {"since_ms": (now.s - at_s) * 1000, "last_seen_ms": (now.s - seen_s) * 1000}
                 )
-        planned = {row["id"] for row in self.rows.values() if row["state"] == "draining"}
+        drained = (node for node, row in self.rows.items() if row["state"] == "draining")
+        work = self.world.planned
+        planned = {id_text(node) for node in drained if mute_left_ms(work.get(node, {}), now.ms) != 0}
         gone = [id_text(host.id) for host in self.world.hosts if host not in listed]
         tracker.put_fleet(changed, gone, planned, now)
 

@@ -20,6 +20,7 @@ from agent.core.lists.listing import Listing, Query
 from agent.core.lists.nodes import ListedNode, decode_node
 from agent.core.lists.operators import ListedOperator
 from agent.core.ops.operator_lines import portable_line
+from agent.core.quantities import YEAR_MS
 from agent.mesh.admission.bootstrap import read_seeds
 from agent.process.home import Home, hanging
 from discovery.errors import LocalError, Refused, Unreachable
@@ -399,7 +400,7 @@ def test_mesh_ends_only_with_its_last_host(lab: Lab, rows: list[Any], stays: boo
     assert lab.run(lab.mesh.others_stay(["2", "9"])) == stays
     lab.agent.act.side_effect = SILENT
     lab.run(lab.mesh.announce_end("2"))
-    assert lab.agent.act.call_args == (None if stays else call("drain", "2", {}))
+    assert lab.agent.act.call_args == (None if stays else call("drain", "2", {"for_ms": YEAR_MS}))
     lab.agent.closed = True
     lab.attach.side_effect = SILENT
     assert lab.run(lab.mesh.forget("2")) == ("no node of lab responds" if stays else "")

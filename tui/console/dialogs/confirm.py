@@ -189,6 +189,7 @@ class Confirm(Form):
             )
         lines += paragraph(forecast.summary, cells)
         lines += paragraph(forecast.order_text, cells)
+        lines += paragraph(forecast.mute_text, cells)
         provenance = paragraph(self._provenance(), cells, "soft")
         targets = _target_lines(forecast.lines, cells)
         if forecast.count == 1:

@@ -55,6 +55,8 @@ class Forecast:
     """For a rolling op, the order of the targets and the condition that stops it."""
     shown_text: str = ""
     """Reason and planned end that the nodes will show."""
+    mute_text: str = ""
+    """For a drain or maintenance, how long the nodes' alerts will be muted."""
     summary: str = ""
     """Effect on all targets together; empty for a single one."""
     side_effects: tuple[str, ...] = ()

@@ -54,8 +54,17 @@ def prepare_node_operation(operation: NodeOperation, view: FleetView, details: D
             warnings=(*effects.warnings, *details.warnings),
             order_text="" if operation.at_once else order_text,
             shown_text=_shown_text(operation.fields),
+            mute_text=mute_text(operation.verb, operation.fields.get("for_ms")),
         )
     )
+
+
+def mute_text(verb: str, for_ms: int | None) -> str:
+    """Returns how long an operation mutes alerts; empty if it doesn't take a node out of service."""
+    if verb not in ("drain", "maintenance_enter"):
+        return ""
+    duration = "an hour" if for_ms is None else age(for_ms)
+    return f"Alerts are muted for {duration}, except for disks and hardware."
 
 
 def _shown_text(fields: Mapping[str, Any]) -> str:

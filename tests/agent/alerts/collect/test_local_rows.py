@@ -13,7 +13,9 @@ from agent.alerts.collect.alert_details import DetailSources
 from agent.alerts.collect.local_rows import LocalRows
 from agent.alerts.collect.remote_rows import RemoteRows
 from agent.alerts.evaluate.matchers import RuleMatcher
+from agent.chain.admin.admin_state import Planned
 from agent.core.lists.listing import Listing, Query, UnreadSource
+from agent.process.event_log import wall_ms
 from agent.spec.alert_rules import AlertRule
 from agent.spec.builtin_alerts import BUILTIN
 from discovery.identity import id_text
@@ -170,17 +172,48 @@ def test_gossip_takes_precedence_over_the_inventory() -> None:
     assert rows.changes()[1] == set()
 
 
-@pytest.mark.parametrize("state", [State.DRAINING, State.UPDATING])
-def test_other_planned_work_outlasts_a_maintenance_exit_until_it_is_overdue(monkeypatch, state) -> None:
-    monkeypatch.setattr("agent.alerts.collect.local_rows.EXIT_MUTED_S", 0)
+def muted_s(rows: LocalRows, clock) -> int:
+    """Returns for how many more seconds a node is muted, rounded up to ten minutes."""
+    for waited_s in range(0, 86_400, 600):
+        rows.changes()
+        if not rows.planned:
+            return waited_s
+        clock.advance(600)
+    raise AssertionError("the mute has no end")
+
+
+@pytest.mark.parametrize(
+    ("state", "maintenance", "work", "seconds"),
+    [
+        (State.DRAINING, "active", {"drain": (0, None)}, 3600),
+        (State.DRAINING, "active", {"drain": (-1800, None)}, 1800),
+        (State.DRAINING, "active", {"drain": (0, 7200)}, 7200),
+        (State.DRAINING, "active", {"drain": (0, 600)}, 600),
+        (State.DRAINING, "active", {"drain": (86_400, None)}, 0),  # the clock was set back
+        (State.DRAINING, "active", {"cordon": (0, 7200)}, 3600),  # drained by a job or a failed update
+        (State.DRAINING, "maintenance", {"maintenance": (0, None)}, 3600),
+        (State.DRAINING, "maintenance", {"drain": (-7200, None), "maintenance": (0, 1200)}, 1200),
+        (State.DRAINING, "exiting_maintenance", {"drain": (0, None)}, 3600),
+        (State.DRAINING, "drain_failed", {"maintenance": (0, None)}, 0),
+        (State.UPDATING, "active", {"drain": (-7200, None)}, 3600),
+    ],
+)
+def test_every_mute_by_planned_work_ends(clock, state, maintenance, work, seconds) -> None:
     rows, _ = rows_of_a_mesh_that_misses()
     local = rows._swim.local
-    local.record = SimpleNamespace(id=1, maintenance="exiting_maintenance", state=state)
+    local.record = SimpleNamespace(id=1, maintenance=maintenance, state=state)
     local.state = state
-    assert rows.has_changes()
-    rows.changes()
-    assert (rows.planned, rows.has_changes()) == ({id_text(1)}, False)
-    local.record.maintenance = ""
-    rows._member_rows.row = Mock(return_value={"kind": "compute", "overdue": True})
-    rows.changes()
-    assert rows.planned == set()
+    now_ms = wall_ms()
+    rows._member_rows.planned[1] = {
+        op: Planned("ann", now_ms + start_s * 1000, until_ms=end_s and now_ms + end_s * 1000)
+        for op, (start_s, end_s) in work.items()
+    }
+    assert muted_s(rows, clock) == seconds
+
+
+def test_mute_of_a_drained_host_ends_although_gossip_has_dropped_the_host(clock) -> None:
+    rows, inventory = rows_of_a_mesh_that_misses()
+    record = SimpleNamespace(id=GONE, maintenance="active", state=State.DRAINING)
+    inventory.away = lambda: [SimpleNamespace(id=GONE, row_version=1, record=record)]
+    rows._member_rows.planned[GONE] = {"drain": Planned("ann", wall_ms())}
+    assert muted_s(rows, clock) == 3600

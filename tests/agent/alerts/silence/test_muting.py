@@ -9,7 +9,8 @@ from agent.alerts.silence.alert_silence import alert_locator, silences_by_alert
 from agent.alerts.silence.muting import Muting
 from agent.chain.admin.admin_state import AdminState, Silence
 from agent.views.node_row import NodeRow
-from tests.agent.alerts.one_sender import Mesh, rule
+from discovery.identity import id_text
+from tests.agent.alerts.one_sender import Mesh, about, rule
 from tests.agent.alerts.test_disk_alerts import disk
 
 
@@ -182,3 +183,20 @@ def test_muted_alert_stays_muted_after_a_failover_until_its_row_can_be_tested(
         mesh.disks = rows
         mesh.run(1)
     assert mesh.tracker.mutes.is_muted(alert, mesh.now) == is_muted
+
+
+def test_planned_work_mutes_services_but_not_disks_or_hardware():
+    mesh = Mesh(rule("nearly full", "fleet disk>80", to="b"), contacts="a")
+    mesh.run(5)
+    mesh.planned = {id_text(2)}
+    mesh.more[2] = {"disk": 0.97}
+    mesh.disks = [disk(2)]
+    mesh.hardware = [{"kind": "drive", "name": "sda", "state": "failing", **about(2)}]
+    mesh.run_daemons(2, "web", state="crash_looping")
+    assert sorted(mesh.titles(90)) == [
+        "a: disk full: /srv on n2",
+        "a: hardware failing: drive sda on n2",
+        "b: nearly full: n2",
+    ]
+    mesh.planned = set()
+    assert mesh.titles(40) == ["a: service failed: web on n2"]

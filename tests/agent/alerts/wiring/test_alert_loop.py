@@ -116,20 +116,22 @@ async def test_polling_slows_down_only_while_every_change_would_be_announced(clu
     assert ("n3", "disks") not in cluster.queries
 
 
-@pytest.mark.parametrize("end", ["resumed", "overdue"])
+@pytest.mark.parametrize("end", ["resumed", "overdue", pytest.param("an hour", marks=pytest.mark.slow)])
 @virtual_time
 async def test_drain_mutes_a_host_until_it_ends_or_is_overdue(cluster, end):
-    _, _, third = await cluster.start(DISK)
+    _, _, third = await cluster.start(rule("busy", "fleet cpu>90"))
     third.publish(state=State.DRAINING)
-    cluster.rows["disks"] = [disk(3)]
+    third.cpu = 0.99
     assert await cluster.titles(100) == []
     assert [row["reason"] for row in await third.alert_rows()] == ["muted by planned work on n3"]
     if end == "resumed":
         third.publish(state=State.ALIVE)
         assert await cluster.titles(20) == []
-    else:
+    elif end == "overdue":
         cluster.turns = Turns(unmuted=frozenset({id_text(3)}))
-    assert await cluster.titles(20) == [FULL]
+    else:
+        assert await cluster.titles(3520) == []
+    assert await cluster.titles(20) == ["n1 to a: busy: n3"]
 
 
 @virtual_time

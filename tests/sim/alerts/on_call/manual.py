@@ -226,7 +226,7 @@ class Manual:
             return False
         if self._is_unreadable(subject):
             return True
-        if subject.kind == "unit" and scene.machines[subject.host].is_planned:
+        if subject.kind == "unit" and scene.is_planned(subject.host):
             return True  # Planned work stops a service without fixing it.
         return _matches(scene, incident.rule, subject)
 
@@ -300,7 +300,7 @@ class Manual:
     def _is_silenced(self, incident: Incident) -> bool:
         scene, subject = self.scene, incident.subject
         machine = scene.machines.get(subject.host)
-        if machine is not None and machine.is_planned:
+        if scene.is_planned(subject.host) and subject.kind not in ("disk", "drive"):
             return True
         facts = {"alert": incident, "rule": incident.rule["name"], "kind": subject.kind, "host": subject.host}
         facts["role"] = machine and machine.role
@@ -336,18 +336,24 @@ class Manual:
             for to in route["to"]:
                 if ("://" in to or to in scene.contacts) and self._matches(route, incident):
                     found.setdefault(to, []).append(route)
-        if is_builtin:
+        if is_builtin or self._has_no_receiver(rule):
             takers = [name for name, takes_builtin in scene.contacts.items() if takes_builtin]
             unrouted = [name for name in takers if not any(name in route["to"] for route in routes)]
             reaches_nobody = not unrouted and all("after" in each for some in found.values() for each in some)
             found |= {name: [AT_ONCE] for name in (takers if reaches_nobody else unrouted)}
         return found | {to: [AT_ONCE, *found.get(to, ())] for to in own}
 
+    def _has_no_receiver(self, rule: Table) -> bool:
+        routes = self.scene.spec.get("route", ())
+        is_routed = any(rule["name"] in route.get("alerts", ()) for route in routes)
+        return not is_routed and "to" not in rule and "run" not in rule
+
     def _matches(self, route: Table, incident: Incident) -> bool:
         subject = incident.subject
+        by_default = [incident.rule["name"]] if self._has_no_receiver(incident.rule) else BUILTIN
         check = CHECK_NAMES[subject.host] if subject.kind == "check" else None
         return (
-            incident.rule["name"] in route.get("alerts", BUILTIN)
+            incident.rule["name"] in route.get("alerts", by_default)
             and ("on" not in route or self.scene.selects(route["on"], subject.host))
             and ("checks" not in route or any(check and fnmatchcase(check, each) for each in route["checks"]))
             and route.get("severity") in (None, self.severity(incident))
@@ -534,7 +540,7 @@ class Manual:
             elif other.subject is subject or (subject.kind == "life" and self._is_check_of_dead_host(other)):
                 yield other, False
             elif subject.kind == "check" and other.subject.kind == "unit":
-                is_failed = other.subject.level == FAILED or self.scene.machines[subject.host].is_planned
+                is_failed = other.subject.level == FAILED or self.scene.is_planned(subject.host)
                 if is_failed and not self.scene.is_guest(other.subject):
                     yield other, False
 

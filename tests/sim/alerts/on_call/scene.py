@@ -53,7 +53,8 @@ class Machine:
     end: str = ""
     """`silent` after a power cut, `left` after a shutdown."""
     may_stay_off: bool = False
-    is_planned: bool = False
+    is_drained: bool = False
+    muted_until_tick: int = 0
     is_forgotten: bool = False
 
 
@@ -103,6 +104,11 @@ class Scene:
 
     def is_dead(self, host: int) -> bool:
         return self.is_off(host) and not self.machines[host].may_stay_off
+
+    def is_planned(self, host: int) -> bool:
+        """Returns True while planned work mutes a host."""
+        machine = self.machines.get(host)
+        return machine is not None and machine.is_drained and self.tick < machine.muted_until_tick
 
     def selects(self, on: str, host: int) -> bool:
         if host == OUTSIDE or self.machines[host].is_forgotten:

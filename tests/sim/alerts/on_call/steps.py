@@ -16,7 +16,7 @@ from agent.alerts.records.send_attempt import SendFailure
 from agent.alerts.silence.alert_silence import alert_locator
 from agent.alerts.wiring import alert_doctor
 from agent.chain.admin import admin_state
-from agent.chain.admin.admin_state import Acked, Desired, Ended
+from agent.chain.admin.admin_state import Acked, Desired, Ended, Planned
 from agent.chain.hlc import BEGINNING
 from agent.programs.commit_checks import CommitChecks
 from agent.spec.parser import read_spec
@@ -41,6 +41,7 @@ CONTACTS = ("ann", "bob", "cat", INCIDENT_SERVICE)
 EVENTS_APART = 13
 """Ticks between two events of a kind on one host. A repetition within an hour isn't sent."""
 PLANNED_GRACE_S = 36.0
+HOUR_TICKS = 3600 // TICK_S
 AFTER_LIFE_S = (15.0, 40.0, 190.0)
 """Times after a host's end or return at which a verdict, a timer or a poll has news."""
 Step = Callable[[], str | None]
@@ -98,7 +99,7 @@ class Steps:
         machine = scene.machines.get(subject.host)
         if machine is not None and (machine.is_forgotten or (machine.end and kind != "life")):
             return None
-        if kind == "life" and machine.is_planned:
+        if kind == "life" and machine.is_drained:
             return None
         if kind in EVENTS and scene.tick < subject.since_tick + EVENTS_APART:
             return None
@@ -150,7 +151,7 @@ class Steps:
         """Ends all planned work, and takes the removed contacts and the windows out of the spec. A daily window can cover
         all of a route's hours."""
         for host in TARGETS:
-            self._set_planned(host, is_planned=False)
+            self._end_work(host)
         spec = copy.deepcopy(self._scene.spec)
         spec.pop("silence", None)
         drop_unknown_names(spec, list(self._scene.contacts), ["route", "alert"])
@@ -272,21 +273,28 @@ class Steps:
         return f"n{host} gets the role {machine.role}"
 
     def _plan_work(self) -> str | None:
-        planned = [host for host in TARGETS if self._scene.machines[host].is_planned]
+        planned = [host for host in TARGETS if self._scene.machines[host].is_drained]
         if planned:
             self.used.add(self._rng.choice(("resume", "maintenance_exit")))
-            self._set_planned(planned[0], is_planned=False)
+            self._end_work(planned[0])
             return f"the work on n{planned[0]} ends"
         if (host := self._running_host()) is None:
             return None
         # The pipeline gets all three as one set of hosts in planned work.
         self.used.add(self._rng.choice(("drain", "maintenance_enter", "update")))
-        self._set_planned(host, is_planned=True)
-        return f"work on n{host} begins"
+        scene, world = self._scene, self._world
+        length = (None, None, 3, 60)[scene.tick % 4]  # `--for`, in ticks
+        until_ms = length and world.now.ms + length * TICK_S * 1000
+        world.planned[host] = {"drain": Planned("op", world.now.ms, until_ms=until_ms)}
+        scene.machines[host].is_drained = world.hosts[host - 1].is_drained = True
+        scene.machines[host].muted_until_tick = scene.tick + (length or HOUR_TICKS)
+        world.stir(["unit"], [PLANNED_GRACE_S])
+        world.later((length or HOUR_TICKS) * TICK_S + 0.01, partial(world.stir, ["unit"], [PLANNED_GRACE_S]))
+        return f"work on n{host} begins, and mutes it until tick {scene.machines[host].muted_until_tick}"
 
-    def _set_planned(self, host: int, *, is_planned: bool) -> None:
-        if self._scene.machines[host].is_planned != is_planned:
-            self._scene.machines[host].is_planned = self._world.hosts[host - 1].is_drained = is_planned
+    def _end_work(self, host: int) -> None:
+        if self._scene.machines[host].is_drained:
+            self._scene.machines[host].is_drained = self._world.hosts[host - 1].is_drained = False
             self._world.stir(["unit"], [PLANNED_GRACE_S])
 
     def _forget(self) -> str | None:

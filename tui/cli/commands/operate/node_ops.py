@@ -62,7 +62,8 @@ for_option = click.option(
     "--for",
     "lasting",
     metavar="DURATION",
-    help="Expected time out of service. An overdue node is listed as a problem, but isn't resumed automatically.",
+    help="Expected time out of service. An overdue node is listed as a problem, but isn't resumed automatically. "
+    "A drain or maintenance mutes alerts for this long, or else for an hour.",
 )
 
 
@@ -105,9 +106,18 @@ def drain(
     Example:
       qd drain web-1 --wait drained
     """
-    return run_async(
-        act_on_nodes("drain", scope, _downtime_fields(scope, "drain", reason, lasting), nodes, order_ms)
-    )
+    return _take_out("drain", scope, _downtime_fields(scope, "drain", reason, lasting), nodes, order_ms)
+
+
+def _take_out(verb: str, scope: Scope, fields: Fields, nodes: Sequence[str], order_ms: int | None) -> int:
+    """Starts a drain or maintenance, and says how long it mutes alerts if no preview has said so."""
+    from tui.ops.prepare.forecasts import mute_text
+
+    status = run_async(act_on_nodes(verb, scope, fields, nodes, order_ms))
+    had_preview = scope.options["dry_run"] or needs_confirmation(scope)
+    if status == OK and not had_preview and not scope.json and "for_ms" not in fields:
+        print_notice(mute_text(verb, None))
+    return status
 
 
 def _downtime_fields(scope: Scope, verb: str, reason: str | None, duration: str | None) -> Fields:
@@ -234,9 +244,11 @@ def maintenance(
       qd maintenance enter web-1 --wait maintenance --timeout 10m
     """
     args = _downtime_fields(scope, f"maintenance {way}", reason, lasting)
-    if way == "exit" and args:
+    if way == "enter":
+        return _take_out("maintenance_enter", scope, args, nodes, order_ms)
+    if args:
         raise Fail(USAGE, "maintenance exit: takes no --deadline, --reason or --for; omit them")
-    return run_async(act_on_nodes(f"maintenance_{way}", scope, args, nodes, order_ms))
+    return run_async(act_on_nodes("maintenance_exit", scope, args, nodes, order_ms))
 
 
 @click.command(cls=QdCommand)
