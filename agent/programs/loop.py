@@ -256,6 +256,12 @@ class MeshLoop:
         """Returns the loop's monotonic time in milliseconds. All times in a snapshot use this clock."""
         return int(self._clock.now() * 1000)
 
+    def daemon_crashes(self, name: str) -> list[tuple[int, int, str]]:
+        """Returns (age, length of the run, reason) for each of a daemon's latest crashes, oldest first."""
+        view = self.snapshot.daemons.get(name)
+        crashes = () if view is None else view.crashes
+        return [(self.now_ms() - at_ms, run_ms, reason) for at_ms, run_ms, reason in crashes]
+
     def stats(self) -> dict[str, int]:
         """Returns the counters since the start."""
         stats = self.state.counts.as_dict() | self._counters | {"queued": len(self._queue)}

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from agent.host.services.expectations import BOOT_GRACE_MS, Boot, Expectations
 from agent.host.services.guests.guest import Guest, Stop
-from agent.host.services.guests.guest_expectations import LASTING_LOCK_HOURS, ExpectedGuests, Moment
+from agent.host.services.guests.guest_expectations import ExpectedGuests, Moment
 
 DELAY_S = 120
 
@@ -15,9 +15,14 @@ DELAY_S = 120
 class Host:
     """A host with one guest. `should_fail` is the model, and each poll asserts that the agent agrees."""
 
-    def __init__(self):
+    def __init__(self, autostart=True):
         self.guest = Guest(
-            id="100", name="db", type="vm", state="running", autostart=True, start_delay_ms=DELAY_S * 1000
+            id="100",
+            name="db",
+            type="vm",
+            state="running",
+            autostart=autostart,
+            start_delay_ms=DELAY_S * 1000,
         )
         self.now_s = 1000
         self.booted_s = 0
@@ -83,7 +88,7 @@ class Host:
             before, busy="backup", state="paused" if before.state == "stopped" else "stopped"
         )
         assert self.poll().note is None
-        assert "backup" in self.poll(LASTING_LOCK_HOURS * 3600).note
+        assert self.poll(23 * 3600).note is None
         self.guest = before
 
     def recreate(self):
@@ -92,7 +97,7 @@ class Host:
         self.should_fail = False
 
     def lose_power(self):
-        self._boot(was_running=self.guest.state == "running")
+        self.boot(was_running=self.guest.state == "running")
 
     def reboot(self):
         was_running = self.guest.state == "running"
@@ -100,9 +105,9 @@ class Host:
             self.end("requested")
         self.poll(in_transition=True)
         self.poll(120, in_transition=True)
-        self._boot(was_running)
+        self.boot(was_running)
 
-    def _boot(self, was_running):
+    def boot(self, was_running=False):
         self.guest = replace(self.guest, state="stopped")
         self.booted_s = self.now_s
         self.restart_agent()
@@ -130,9 +135,40 @@ def test_guest_fails_exactly_when_it_should_run_and_is_down(seed):
         host.poll()
 
 
-def test_guest_without_autostart_never_fails():
+@pytest.mark.parametrize("seed", range(10))
+def test_guest_without_autostart_fails_only_for_a_recorded_crash_after_ten_minutes(seed):
+    rng = random.Random(seed)
+    host = Host(autostart=False)
+    for _ in range(100):
+        run_s = rng.choice([30, 500, 700, 9000])
+        host.guest = replace(host.guest, state="running", stop=None, started_s=host.now.boottime_s)
+        was_failed, host.should_fail = host.should_fail, False
+        assert host.poll(run_s).by_hand
+        cause = rng.choice(["crashed", "crashed", "requested", "unclear"])
+        host.end(cause)
+        host.should_fail = cause == "crashed" and (run_s > 600 or was_failed)
+        for step in rng.choices([host.restart_agent, host.poll, host.boot], k=3):
+            host.poll()
+            step()
+        host.poll()
+
+
+@pytest.mark.parametrize(("every_s", "is_failing"), [(600, True), (2000, False)])
+def test_guest_that_is_restarted_after_three_crashes_within_an_hour_is_failing(every_s, is_failing):
     host = Host()
-    host.guest = replace(host.guest, autostart=False)
-    assert host.poll().by_hand
+    for _ in range(3):
+        assert not host.poll(every_s).is_unreliable
+        host.crash()
+        host.poll()
+        host.start()
+    assert host.poll().is_unreliable == is_failing
+    assert not host.poll(3600).is_unreliable
+
+
+def test_operation_that_hangs_for_a_day_no_longer_mutes_its_guest():
+    host = Host()
     host.end("crashed")
-    assert host.poll().reason == "crashed or was killed"
+    host.guest = replace(host.guest, busy="backup")
+    host.poll()
+    host.should_fail = True
+    host.poll(24 * 3600)

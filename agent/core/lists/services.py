@@ -129,7 +129,11 @@ def with_services(daemons: Listing[R], services: Sequence[Row]) -> Listing[R]:
         ):
             extra["nowhere"] = True
         if key in service_by_daemon:
-            extra |= _daemon_fields(service_by_daemon[key])
+            service = service_by_daemon[key]
+            extra |= _daemon_fields(service)
+            if key in failing and not row.get("reason") and service.get("health"):
+                # The daemon runs, and only its service's row has the problem, such as repeated crashes.
+                extra |= {"health": service["health"], "reason": service.get("reason")}
         rows.append({**row, **extra} if extra else row)
 
     for row in distinct:

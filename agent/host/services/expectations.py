@@ -25,7 +25,7 @@ EXPECTED_AFTER_MS = 600_000
 BOOT_GRACE_MS = 300_000
 """Time after a boot within which an expected service must start."""
 STRANDED_GRACE_MS = 300_000
-"""Time for which a service may stay down without an alert after one of its dependencies has crashed."""
+"""Time for which a service may stay down without an alert after it was recreated, or a dependency has crashed."""
 RESUME_WITHIN_MS = HOUR_MS
 """Time after a stop within which a start makes a service expected again at once, as after an upgrade."""
 DOWN_SINCE_BOOT = "not running since the boot"
@@ -35,7 +35,7 @@ Status = Literal["running", "pending", "ended", "stranded", "stopped", "noted", 
 - `running`: has processes.
 - `pending`: is starting, stopping or restarting, or hasn't been started since the boot.
 - `ended`: should run, and ended without a stop request.
-- `stranded`: should run, and was stopped because a dependency crashed.
+- `stranded`: should run, and was stopped because a dependency crashed, or was recreated and not started.
 - `stopped`: was stopped on request.
 - `noted`: is down for a reason that deserves a note, but no alert.
 - `released`: was removed, or isn't configured to run all the time.
@@ -55,7 +55,7 @@ class Observation(NamedTuple):
     down_ms: int = 0
     """For `stranded`, `stopped` and `noted`: time since the service stopped."""
     stopped_us: int = 0
-    """Monotonic time at which a `stranded`, `stopped` or `noted` unit stopped, or a guest `ended`, in microseconds."""
+    """Monotonic time at which a `stranded`, `stopped` or `noted` service stopped, or a guest `ended`, in microseconds."""
     seen_running_s: float = 0
     """For a `running` guest: the value to store as `TrackedService.seen_running_s`."""
 
@@ -224,7 +224,7 @@ def _state_while_down(
         reason = observed.reason or "ended without a stop request"
         return TrackedService(state.boot, is_expected=True, missing=reason, stopped_us=observed.stopped_us)
     if observed.status == "stranded" and is_expected:
-        return _state_after_dependency_crash(state, observed, boot)
+        return _state_while_stranded(state, observed, boot)
     if observed.status == "stopped":
         return _state_after_stop(state, observed, boot)
     # Neither a reboot nor the loss of evidence is a recovery.
@@ -251,8 +251,8 @@ def _state_while_pending(
     return TrackedService(state.boot, is_expected=True, missing=reason)
 
 
-def _state_after_dependency_crash(state: TrackedService, observed: Observation, boot: Boot) -> TrackedService:
-    """Returns the tracked state of a service that was stopped because a dependency crashed.
+def _state_while_stranded(state: TrackedService, observed: Observation, boot: Boot) -> TrackedService:
+    """Returns the tracked state of a service that waits for somebody to start it again.
 
     The service only shows a note at first, and raises an alert once it has been down for STRANDED_GRACE_MS.
     """

@@ -14,6 +14,8 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TypedDict
 
+import msgspec
+
 from agent.core.lists.listing import Report, UnreadSource
 from agent.core.reading import unread_if_stuck
 from agent.host.services.containers.engine_sockets import FOLDERS, find_engines
@@ -170,7 +172,7 @@ class FailedServices:
                 self._checked_at = time.monotonic()
 
     async def _poll_failed(self, force: bool) -> list[Service]:
-        """Polls the units and containers that are due, and returns the failed ones that the spec doesn't manage."""
+        """Polls the units and containers that are due, and returns the failures that no daemon of the spec reports."""
         now = time.monotonic()
         containers_ns = None
         units_ns = None
@@ -184,9 +186,12 @@ class FailedServices:
         # Guests are read last, so that a guest is known to be down when its unit is seen as failed.
         guests = await self._host_services.failed_guests(force=force or any(unit.bad for unit in self._units))
         failed = self._host_services.without_duplicate_alerts([*self._units, *self._containers, *guests])
-        return [
-            row for row in failed if self._host_services.daemon_of(FoundService(row.kind, row.name)) is None
-        ]
+        rows = []
+        for row in failed:
+            daemon = self._host_services.daemon_of(FoundService(row.kind, row.name))
+            if daemon is None or row.is_unreliable:
+                rows.append(msgspec.structs.replace(row, wanted_as=daemon))
+        return rows
 
     async def _poll_containers(self, changed_ns: int | None, now: float, force: bool) -> None:
         """Rereads the failed containers if they may have changed.

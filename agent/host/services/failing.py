@@ -11,9 +11,11 @@ from collections.abc import Container, Iterable
 
 import msgspec
 
+from agent.core.lists.daemons import PAUSED_REASON
 from agent.core.noisy_units import NOISY_UNITS, NOISY_USER_UNITS, matches_any
 from agent.host.services.restart_loops import SHORT_RUN_MS
 from agent.host.services.service import CRASH_SHOWN_MS, KINDS, USER_SEPARATOR, Service, is_only_noted
+from discovery.time_units import HOUR_S
 
 logger = logging.getLogger(__name__)
 
@@ -30,6 +32,8 @@ OVERDUE_MS = 2000
 """Margin by which a crash-looping service must exceed its longest earlier uptime to be shown as recovering."""
 FORGET_AFTER_S = 120.0
 """Retention of the crash history of a service that polls no longer list."""
+PAUSE_MAX_S = HOUR_S
+"""Time for which a container or guest that starts at boot may stay paused without an alert."""
 
 
 class _CrashHistory(msgspec.Struct):
@@ -70,6 +74,8 @@ class FailingServices:
     def __init__(self, ignored: Iterable[str] = ()) -> None:
         self.ignored = tuple(ignored)
         self._crashes: dict[tuple[str, str], _CrashHistory] = {}
+        self._pauses: dict[tuple[str, str], tuple[float, float]] = {}
+        """First and last time at which each paused service was seen."""
 
     def evaluate(
         self, services: Iterable[Service], now_s: float, kinds: Container[str] = KINDS
@@ -82,7 +88,8 @@ class FailingServices:
         self._crashes = {
             key: crashes for key, crashes in self._crashes.items() if now_s - crashes.seen_s < FORGET_AFTER_S
         }
-        rows = [self._evaluate_row(row, now_s) for row in services]
+        self._pauses = {key: seen for key, seen in self._pauses.items() if now_s - seen[1] < FORGET_AFTER_S}
+        rows = [self._evaluate_row(self._with_long_pause(row, now_s), now_s) for row in services]
 
         # A slow journal can hide a crash loop from one poll, which must not resolve the alert.
         listed = {(row.kind, row.name) for row in rows}
@@ -93,6 +100,17 @@ class FailingServices:
             if row.kind in kinds and not _is_in_spec(row) and not self._is_ignored(row):
                 rows.append(msgspec.structs.replace(row, failing=True, recovering=True))
         return rows
+
+    def _with_long_pause(self, row: Service, now_s: float) -> Service:
+        """Turns the note about a paused service into a failure after PAUSE_MAX_S."""
+        first_seen_s, _ = self._pauses.pop((row.kind, row.id), (now_s, now_s))
+        if row.note != PAUSED_REASON or not row.enabled:
+            return row
+        self._pauses[row.kind, row.id] = first_seen_s, now_s
+        if now_s - first_seen_s < PAUSE_MAX_S:
+            return row
+        reason = "paused for over an hour; start or stop it"
+        return msgspec.structs.replace(row, health="unhealthy", reason=reason, note=None, bad=True)
 
     def _evaluate_row(self, row: Service, now_s: float) -> Service:
         """Returns a service's row with the fields `failing` and `recovering` set.
@@ -105,13 +123,15 @@ class FailingServices:
         is_crash_overdue = crashes is not None and crashes.run_ms > crashes.longest_ms + OVERDUE_MS
         if row.is_looping and row.state == "running":
             is_crash_overdue = (row.since_ms or 0) > SHORT_RUN_MS
-        is_recovering = is_failing and is_crash_overdue and row.health != "unhealthy"
+        is_recovering = (
+            is_failing and is_crash_overdue and row.health != "unhealthy" and not row.is_unreliable
+        )
         return msgspec.structs.replace(row, failing=is_failing, recovering=is_recovering)
 
     def _is_failing(self, row: Service, now_s: float) -> bool:
         is_down = row.state == "failed" or (row.state == "restarting" and (row.bad or row.kind == "daemon"))
         is_looping = self._track_crash_loop(row, now_s) or row.is_looping
-        has_problem = is_looping or is_down or row.health == "unhealthy"
+        has_problem = is_looping or is_down or row.is_unreliable or row.health == "unhealthy"
         if not has_problem or is_only_noted(row):
             return False
         return _is_in_spec(row) or not self._is_ignored(row)

@@ -40,6 +40,7 @@ from agent.host.services.process_table import (
     command_of,
     user_of,
 )
+from agent.host.services.restart_loops import Crash, repeated_crashes, with_repeated_crashes
 from agent.host.services.service import (
     DAEMON_STATES,
     INTERNAL_FIELDS,
@@ -76,7 +77,8 @@ class HostServices:
 
     `daemons()` returns the rows of `qd daemons` for this node. `adopted()` maps (kind, name) of each unit or container
     that the spec manages to its daemon. `stopped_by(name)` returns the operator who stopped a service with `qd`.
-    `ignored` holds name patterns of services that never alert.
+    `crashes(name)` returns (age, length of the run, reason) for a daemon's latest crashes. `ignored` holds name patterns of
+    services that never alert.
     """
 
     def __init__(
@@ -86,6 +88,7 @@ class HostServices:
         daemons: Callable[[], list[OwnDaemon]],
         adopted: Callable[[], Mapping[tuple[str, str], str]],
         stopped_by: Callable[[str], str | None],
+        crashes: Callable[[str], Iterable[tuple[int, int, str]]] = lambda name: (),
         ignored: Iterable[str] = (),
         ends: ExitTracker | None = None,
         expectations: Expectations | None = None,
@@ -98,6 +101,7 @@ class HostServices:
         self._node = str(who["node"])
         self._daemons = daemons
         self._stopped_by = stopped_by
+        self._crashes = crashes
         self._adopted = adopted
         self._units = SystemdServices(lambda: self._adopted_names("unit"), self._expectations, runs=runs)
         self._users = UserUnits(self._expectations, runs)
@@ -118,6 +122,12 @@ class HostServices:
         return {
             name: daemon for (service_kind, name), daemon in self._adopted().items() if service_kind == kind
         }
+
+    def _daemon_services(self) -> list[Service]:
+        return [
+            _with_daemon_crashes(_daemon_service(row, self._stopped_by), self._crashes(row["name"]))
+            for row in self._daemons()
+        ]
 
     def adopting_daemon(self, name: str) -> str | None:
         """Returns the daemon of the spec that manages a unit or container, or None."""
@@ -165,7 +175,7 @@ class HostServices:
         units, containers, guests = await asyncio.gather(
             unit_request, self._containers.rows(), self._guests.rows()
         )
-        daemons = [_daemon_service(row, self._stopped_by) for row in self._daemons()]
+        daemons = self._daemon_services()
 
         reasons = {daemon.name: daemon.reason for daemon in daemons}
         services = [*daemons, *guests.rows]
@@ -203,7 +213,7 @@ class HostServices:
 
     def brief(self, failed: Report[Service]) -> Report[Row]:
         """Lists this node's daemons plus the services in `failed`, without measuring CPU or memory use."""
-        daemons = (_daemon_service(row, self._stopped_by) for row in self._daemons())
+        daemons = self._daemon_services()
         return Report(
             self._client_rows([*self._failing.evaluate(daemons, time.monotonic(), ()), *failed.rows]),
             unread=failed.unread,
@@ -282,7 +292,7 @@ class HostServices:
 
     def owners(self, scan: ProcessScan) -> ProcessOwners:
         """Maps each process in `scan` to its service. Uses cached container names, so no engine is queried."""
-        daemons = [_daemon_service(row, self._stopped_by) for row in self._daemons()]
+        daemons = self._daemon_services()
         return ProcessOwners(scan, self._containers.names, daemons, self._adopted(), self._guests.last_rows())
 
     async def failed_units(self, *, is_unchanged: bool = False) -> list[Service]:
@@ -543,6 +553,18 @@ def visibility_notes(scan: ProcessScan, container_names: Mapping[str, str]) -> l
 def _hides_processes(scan: ProcessScan) -> bool:
     """Returns True if /proc hides other users' processes (`hidepid`). The scan then lacks pid 1."""
     return 1 not in scan.processes and not machine().is_simulated
+
+
+def _with_daemon_crashes(row: Service, crashes: Iterable[tuple[int, int, str]]) -> Service:
+    """Marks a daemon as failing if it crashes repeatedly. `crashes` has (age, length of the run, reason) tuples."""
+    counted = []
+    last_reason = None
+    for ago_ms, run_ms, reason in crashes:
+        # An adopted service may have exited by design. Its unit or container knows, and counts such crashes itself.
+        if not reason.startswith(("ended", "it ended")):
+            counted.append(Crash(-ago_ms, run_ms, was_killed=reason.startswith(("killed", "crashed"))))
+            last_reason = reason
+    return with_repeated_crashes(row, repeated_crashes(counted, 0), last_reason)
 
 
 def _daemon_service(row: OwnDaemon, stopped_by: Callable[[str], str | None]) -> Service:

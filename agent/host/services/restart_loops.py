@@ -1,12 +1,18 @@
-"""Detects services that keep exiting right after their start, whatever their exit status. Does no I/O.
+"""Detects services that crash repeatedly, or keep exiting right after their start. Does no I/O.
 
-A worker that exits after a batch of jobs is restarted too, so only consecutive short runs count.
+A worker that exits after a batch of jobs is restarted too, so only crashes and consecutive short runs count.
 """
 
 # No `from __future__ import annotations`: it makes NamedTuple and TypedDict compile each field, which costs memory.
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
+from itertools import pairwise
 from typing import NamedTuple
+
+import msgspec
+
+from agent.host.services.service import Service
+from discovery.time_units import HOUR_MS
 
 LOOP_REASON = "exits within seconds of each start"
 LOOP_RESTARTS = 3
@@ -16,6 +22,48 @@ SHORT_RUN_MS = 10_000
 """Uptime below which a run counts towards a restart loop."""
 RECOVERED_RUN_MS = 30_000
 """Uptime after which a restart loop is over. Exceeds SHORT_RUN_MS, so that the alert doesn't flap."""
+REPEATED_CRASHES = 3
+"""Number of crashes within an hour that raise an alert."""
+CRASHES_KEPT = 20
+REPEATED_SHOWN_MS = 120_000
+"""Minimum time for which repeated crashes count as a failure. Exceeds their detection plus the alert's `for`."""
+
+
+class Crash(NamedTuple):
+    """An unrequested, unsuccessful exit of a service."""
+
+    at_ms: int
+    run_ms: int
+    was_killed: bool
+    """True if a signal ended the run."""
+
+    @property
+    def is_failed_start(self) -> bool:
+        """True if the program gave up right after its start, as many do until their database is ready."""
+        return self.run_ms < SHORT_RUN_MS and not self.was_killed
+
+
+def repeated_crashes(crashes: Iterable[Crash], now_ms: int) -> int:
+    """Returns the number of a service's crashes within an hour if they should alert now, and otherwise 0.
+
+    They alert until the service has stayed up for twice the longest time between them, and at most for an hour. A
+    service that crashes at a steady rate therefore raises one alert.
+    """
+    times_ms = sorted(crash.at_ms for crash in crashes if not crash.is_failed_start)
+    recent_ms = [at_ms for at_ms in times_ms if times_ms[-1] - at_ms <= HOUR_MS]
+    if len(recent_ms) < REPEATED_CRASHES:
+        return 0
+    longest_ms = max(later - earlier for earlier, later in pairwise(recent_ms))
+    shown_ms = min(HOUR_MS, max(REPEATED_SHOWN_MS, 2 * longest_ms))
+    return len(recent_ms) if abs(now_ms - recent_ms[-1]) < shown_ms else 0
+
+
+def with_repeated_crashes(row: Service, count: int, reason: str | None) -> Service:
+    """Marks a service that is up again as failing, if `count` of `repeated_crashes` isn't 0."""
+    if not count or row.state not in ("running", "starting") or row.health == "unhealthy":
+        return row
+    text = ": ".join(filter(None, (f"crashed {count} times within an hour", reason)))
+    return msgspec.structs.replace(row, reason=text, health="degraded", bad=True, is_unreliable=True)
 
 
 class Run(NamedTuple):

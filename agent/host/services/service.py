@@ -121,6 +121,8 @@ class Service(msgspec.Struct, frozen=True, kw_only=True):
     """Result of the latest run, `failed` or `succeeded`, of a timer-driven service that has failed recently."""
     is_looping: bool = False
     """True if the service keeps exiting right after its start, although with status 0."""
+    is_unreliable: bool = False
+    """True if the service alerts although it may be running: it crashes repeatedly, or is a timer job that hangs."""
     guest_id: str | None = None
     """Identifier of a guest. Unlike the name, it is unique on the host."""
     guest_type: str | None = None
@@ -150,6 +152,7 @@ INTERNAL_FIELDS = (
     "may_exit",
     "health_check",
     "is_looping",
+    "is_unreliable",
     "start_delay_ms",
     "guest_unit",
     "cgroup",

@@ -26,6 +26,8 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
+CRASHES_KEPT = 20
+
 
 def same_process(one: str, other: str) -> bool:
     """Returns True if a daemon can switch between two versions without a restart.
@@ -119,6 +121,7 @@ def _record_end(state: EngineState, key: Id, daemon: Daemon, event: DaemonLifecy
     daemon.backoff.record_end(run_ms, config)
     if is_crash:
         daemon.crashed_version = version
+        daemon.crashes = (*daemon.crashes, (now_ms, run_ms or 0, daemon.reason))[-CRASHES_KEPT:]
         _start_backoff(state, key, daemon, event.full_disk)
     if is_crash or event.signal == "killed":
         _record_failure(state, key, daemon)

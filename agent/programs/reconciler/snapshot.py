@@ -39,6 +39,8 @@ class DaemonView(msgspec.Struct, frozen=True):
     waits_for: Id | None
     held: str
     """Reason why the daemon must not run despite the intent `run`; empty if it may run."""
+    crashes: tuple[tuple[int, int, str], ...]
+    """(Loop time, length of the run, reason) of the latest crashes."""
 
 
 class ReplicaView(msgspec.Struct, frozen=True):
@@ -255,6 +257,7 @@ def _daemon_view(state: EngineState, key: Id) -> DaemonView:
         held_by_cordon=is_start_pending and held_by_cordon(state, daemon),
         waits_for=waits_for(state, key, state.this_node) if is_start_pending else None,
         held=hold_reason,
+        crashes=daemon.crashes,
     )
 
 

@@ -41,6 +41,7 @@ class Daemon:
         "backoff",
         "crashed_last",
         "crashed_version",
+        "crashes",
         "grace_ms",
         "health",
         "ran_since_cordon",
@@ -77,6 +78,8 @@ class Daemon:
         self.saturation: float | None = None
         self.restarts = 0
         """Count of starts after a crash."""
+        self.crashes: tuple[tuple[int, int, str], ...] = ()
+        """(Loop time, length of the run, reason) of the latest crashes. Unlike the backoff, they outlast a long run."""
         self.backoff = CrashBackoff()
         self.applied_until_ms: int | None = None
         """End of the backoff in the last ApplyBackoff."""
@@ -98,6 +101,7 @@ class Daemon:
         self.backoff = CrashBackoff()
         self.applied_until_ms = None
         self.crashed_version = None
+        self.crashes = ()
         if not self.running:
             self.reason = ""
 

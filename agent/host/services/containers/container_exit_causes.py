@@ -22,9 +22,11 @@ from agent.host.services.containers.container_state import (
     error_cause,
     looks_like_requested_stop,
     mapping,
+    parse_crashes,
     parse_time_ms,
 )
-from agent.host.services.service import CRASH_SHOWN_MS, UNKNOWN_CRASH_REASON
+from agent.host.services.restart_loops import CRASHES_KEPT, Crash, repeated_crashes, with_repeated_crashes
+from agent.host.services.service import CRASH_SHOWN_MS, UNKNOWN_CRASH_REASON, Service
 from agent.process.event_log import wall_ms
 from agent.process.system.cause_line import LINES_READ, cause_line
 from discovery.bounded_dict import BoundedDict
@@ -73,6 +75,8 @@ class ExitCauses:
         self._unverified_stops = BoundedDict[tuple[str, object], bool]()
         self._crashes: dict[str, str | None] = {}
         """Reason of the last readable exit of each restarted container; None for a clean exit."""
+        self._crash_series = BoundedDict[str, list[Crash]]()
+        """Recent crashes of each container since its last manual start, oldest first."""
         self._log_lines = BoundedDict[str, tuple[object, str | None]]()
         """Exit time and explanatory log line of each crashed container, by container id."""
         self._failed_first_starts = BoundedDict[str, bool]()
@@ -113,11 +117,11 @@ class ExitCauses:
         self._exits = {id_: last for id_, last in self._exits.items() if id_ in ids}
         self._crashes = {id_: reason for id_, reason in self._crashes.items() if id_ in ids}
 
-    async def cause_in_log(self, container: Container) -> str | None:
+    async def cause_in_log(self, container: Container, *, may_read: bool = True) -> str | None:
         """Returns the log line that explains why a container exited. The log is read once per exit."""
         ended_at = container.state.get("FinishedAt")
         cached_for, line = self._log_lines.get(container.id, (None, None))
-        if cached_for == ended_at:
+        if cached_for == ended_at or not may_read:
             return line
         with log_and_ignore(
             logger, "reading the log of an exited container", Refused, Unreachable, TimeoutError
@@ -136,13 +140,26 @@ class ExitCauses:
         Crashes before `since_ms` are ignored. After a restart, only the engine's events have the exit status.
         """
         started_ms = parse_time_ms(container.state.get("StartedAt")) or 0
+        if not container.restarts:
+            self._crash_series.pop(container.id, None)
         if not container.restarts or wall_ms() - started_ms > CRASH_SHOWN_MS:
             return None
         since_s = (since_ms or started_ms - CRASH_SHOWN_MS) / 1000
         events = await _past_events(container, since_s, wall_ms() / 1000)
         if events is not None:
             self._crashes[container.id] = crash_reason(events)
+            # The earlier record of a crash wins, because later events may lack the start of its run.
+            known = self._crash_series.get(container.id, [])
+            by_time = {crash.at_ms: crash for crash in (*parse_crashes(events), *known)}
+            self._crash_series[container.id] = sorted(by_time.values())[
+                -min(container.restarts, CRASHES_KEPT) :
+            ]
         return self._crashes.get(container.id, UNKNOWN_CRASH_REASON)
+
+    def with_repeated_crashes(self, container: Container, row: Service) -> Service:
+        """Marks a container as failing if `recent_crash` has found repeated crashes."""
+        count = repeated_crashes(self._crash_series.get(container.id, ()), wall_ms())
+        return with_repeated_crashes(row, count, self._crashes.get(container.id))
 
     async def was_stopped(self, container: Container) -> bool:
         """Returns True if a container's unsuccessful exit was caused by a stop request rather than a crash."""

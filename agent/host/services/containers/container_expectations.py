@@ -24,9 +24,11 @@ from agent.host.services.expectations import (
     BOOT_GRACE_MS,
     DOWN_SINCE_BOOT,
     EXPECTED_AFTER_MS,
+    STRANDED_GRACE_MS,
     Boot,
     Expectations,
     Observation,
+    TrackedService,
     with_verdict,
 )
 from agent.host.services.restart_loops import LOOP_REASON, RestartLoops, Run
@@ -36,6 +38,9 @@ logger = logging.getLogger(__name__)
 
 RESTART_DELAY_MAX_MS = 60_000
 """Limit of Docker's backoff between restarts."""
+RECREATION_MS = 30_000
+"""Longest time from a container's stop to the creation of its replacement. After a longer pause, the stop stands."""
+NEVER_STARTED = "was recreated, but never started"
 LOST_STATUS = 255
 """Exit status that Docker records for a container that was running when the host lost power."""
 
@@ -58,6 +63,9 @@ class ExpectedContainers:
         boot = Boot(*host_parts.boot())
         self.due_s = inf
         observations = {row.name: await self._observe(each, row, rules, boot) for each, row in listed}
+        for name, tracked in self._expectations.remembered(self._source).items():
+            if name not in observations and _may_be_recreated(tracked, boot):
+                observations[name] = _stop_observation(tracked, 0, boot)
         verdicts = self._expectations.update(self._source, boot, observations)
 
         runs = {row.name: _latest_run(each, row) for each, row in listed}
@@ -111,7 +119,7 @@ class ExpectedContainers:
 
         started_ago_ms = age_ms(container.state.get("StartedAt"))
         if started_ago_ms is None:
-            return Observation("released")  # recreated under the same name, and not started
+            return self._observe_recreated(container, tracked, boot)
         if tracked.boot != boot.id and started_ago_ms > boot.age_ms:
             # The container ran before the reboot, and hasn't started since.
             self._recheck_in(BOOT_GRACE_MS - boot.age_ms)
@@ -128,16 +136,30 @@ class ExpectedContainers:
             logger.debug("container %s was stopped by its engine's start", row.name)
             self._expectations.expect(self._source, row.name, boot)  # however short its run was
             return Observation("ended", reason="not running since Docker crashed")
+        stop = _stop_observation(tracked, row.since_ms or 0, boot)
         # Only a container that has run for a while is expected to keep running.
         if not tracked.is_expected:
-            return _stop_observation(row)
-        return await self._classify_exit(container, row, rules)
+            return stop
+        return await self._classify_exit(container, row, rules) or stop
 
-    async def _classify_exit(self, container: Container, row: Service, rules: BootRules) -> Observation:
-        """Decides whether a container that was expected to run, and has exited, was stopped or ended by itself."""
+    def _observe_recreated(self, container: Container, tracked: TrackedService, boot: Boot) -> Observation:
+        """Classifies a container that has never run, but has the name of one that did."""
+        created_ago_ms = age_ms(container.details.get("Created")) or 0
+        pause_ms = boot.age_ms - created_ago_ms - tracked.stopped_us // 1000
+        follows_stop = bool(tracked.stopped_us) and pause_ms < RECREATION_MS
+        if not (tracked.is_expected or (tracked.was_expected and follows_stop)):
+            return Observation("released")
+        down_ms = min(created_ago_ms, boot.age_ms)
+        self._recheck_in(STRANDED_GRACE_MS - down_ms)
+        return Observation("stranded", reason=NEVER_STARTED, down_ms=down_ms)
+
+    async def _classify_exit(
+        self, container: Container, row: Service, rules: BootRules
+    ) -> Observation | None:
+        """Classifies the exit of a container that was expected to run. Returns None if the container was stopped."""
         engine = container.engine
         if container.policy not in (rules.policies or ()):
-            return _stop_observation(row)
+            return None
         ended_ago_ms = row.since_ms or 0
         if ended_ago_ms < FIRST_CLEANUP_MS:  # this may be the first half of a restart
             self._recheck_in(FIRST_CLEANUP_MS - ended_ago_ms)
@@ -146,7 +168,7 @@ class ExpectedContainers:
             return Observation("unknown")
         if await ended_by_itself(container):
             return Observation("ended", reason="exited without a stop request, and was not restarted")
-        return _stop_observation(row)
+        return None
 
 
 async def _is_down_after_engine_crash(container: Container) -> bool:
@@ -158,8 +180,15 @@ async def _is_down_after_engine_crash(container: Container) -> bool:
     return await ended_by_engine_start(container.engine, started_ms, ended_ms)
 
 
-def _stop_observation(row: Service) -> Observation:
-    return Observation("stopped", down_ms=row.since_ms or 0)
+def _stop_observation(tracked: TrackedService, down_ms: int, boot: Boot) -> Observation:
+    stopped_us = tracked.stopped_us if tracked.was_expected else max(1, boot.age_ms - down_ms) * 1000
+    return Observation("stopped", down_ms=down_ms, stopped_us=stopped_us)
+
+
+def _may_be_recreated(tracked: TrackedService, boot: Boot) -> bool:
+    """Returns True if a container that was expected has only just been removed."""
+    is_recent = boot.age_ms - tracked.stopped_us // 1000 < RECREATION_MS
+    return tracked.boot == boot.id and (tracked.is_expected or (tracked.was_expected and is_recent))
 
 
 def _latest_run(container: Container, row: Service) -> Run | None:
@@ -202,5 +231,7 @@ def _classify_after_boot(container: Container, rules: BootRules, boot: Boot) -> 
         return Observation("noted", reason=f"{DOWN_SINCE_BOOT}: no restart policy")
     if rules.policies is None and boot.age_ms < BOOT_GRACE_MS:
         return Observation("unknown")  # systemd is often too busy to respond during a boot
-    reason = f"{DOWN_SINCE_BOOT}: {container.engine.name} doesn't apply the restart policy {policy} at boot"
-    return Observation("noted", reason=reason)
+    reason = f"{container.engine.name} doesn't apply the restart policy {policy} at boot"
+    if policy == "always" and rules.policies is not None:
+        return Observation("pending", reason=reason)
+    return Observation("noted", reason=f"{DOWN_SINCE_BOOT}: {reason}")

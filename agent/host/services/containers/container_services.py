@@ -69,6 +69,8 @@ logger = logging.getLogger(__name__)
 PODMAN_SERVICE = "/sys/fs/cgroup/system.slice/podman.service"
 LIST_TIMEOUT_S = 3.0
 """Timeout for listing containers or looking one up. After a timeout, the host's other services are still shown."""
+LOGS_BUDGET_S = 2.0
+"""Time after which a poll leaves the logs of further crashed containers to the next poll."""
 OWNER_WAIT_S = 0.4
 """Timeout for listing containers when `qd du` looks up the owner of a path. Short, because alerts wait for it."""
 NAMES_FRESH_S = 60.0
@@ -395,11 +397,13 @@ class Containers:
         orders = start_orders(listed)
 
         described = []
+        logs_deadline = time.monotonic() + LOGS_BUDGET_S
         for each, was_stopped, crash in zip(listed, stopped, crashes, strict=True):
             row = with_crash(self._describer.describe(each, rules, was_stopped), crash)
+            row = self.exit_causes.with_repeated_crashes(each, row)
             dependents = tuple(other.name for other in each.dependents(namespace_users))
             row = msgspec.structs.replace(row, dependents=dependents, start_order=orders.get(each.id))
-            row = await self._with_failure_details(engine, each, row)
+            row = await self._with_failure_details(each, row, may_read_log=time.monotonic() < logs_deadline)
             described.append((each, row))
 
         # Docker Swarm replicas (slots) get rows of their own, which report the failures of their containers.
@@ -435,7 +439,9 @@ class Containers:
             self._expected[engine.socket] = ExpectedContainers(f"engine {engine.socket}", self._expectations)
         return self._expected[engine.socket]
 
-    async def _with_failure_details(self, engine: DockerApi, container: Container, row: Service) -> Service:
+    async def _with_failure_details(
+        self, container: Container, row: Service, *, may_read_log: bool
+    ) -> Service:
         """Returns a container's row with details of any failure: the start error, or an explanatory log line.
 
         A container without a restart policy is flagged `one_off`, which suppresses alerts. The flag is cleared if the
@@ -446,7 +452,7 @@ class Containers:
             return with_start_error(row, error)
 
         if row.one_off and row.state == "failed":
-            is_established = self._expected_of(engine).is_established(row.name)
+            is_established = self._expected_of(container.engine).is_established(row.name)
             if not await self._watched_ends.should_alert(container, is_established=is_established):
                 return row
             row = msgspec.structs.replace(row, one_off=False)
@@ -457,7 +463,8 @@ class Containers:
             return row
         # A program that was killed without warning had no time to log a cause.
         if row.bad and row.reason and not row.reason.endswith(ABRUPT_KILL_REASONS):
-            return msgspec.structs.replace(row, log_line=await self.exit_causes.cause_in_log(container))
+            log_line = await self.exit_causes.cause_in_log(container, may_read=may_read_log)
+            return msgspec.structs.replace(row, log_line=log_line)
         return row
 
     async def find(self, name: str) -> Container | None:

@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from agent.core.daemon_health import HEALTHY_CONDITION, Condition, DaemonHealth
 from agent.core.lists.daemons import PAUSED_REASON
+from agent.host.services.restart_loops import Crash
 from agent.host.services.service import HealthCheck, State, signal_text
 from agent.process.host_time import host_time_ms
 from agent.process.masking import Source, mask, mask_last_line
@@ -172,13 +173,28 @@ def _fatal_signal(code: object) -> int:
 
 def crash_reason(events: Iterable[Mapping[str, object]]) -> str | None:
     """Returns the reason of a container's last exit in `events`; None if the exit was clean or there is none."""
-    code = 0
+    codes = [code for code in map(_exit_status, events) if code is not None]
+    return _exit_reason(codes[-1], {}) if codes and codes[-1] not in CLEAN_EXIT_STATUSES else None
+
+
+def parse_crashes(events: Iterable[Mapping[str, object]]) -> list[Crash]:
+    """Returns the unsuccessful exits in a container's events. A run that began before them counts as long."""
+    crashes = []
+    started_ms = 0
     for event in events:
-        attributes = mapping(mapping(event.get("Actor")).get("Attributes"))
-        status = str(attributes.get("exitCode") or attributes.get("containerExitCode") or "")
-        if event.get("Action") == "die" and status.isdecimal():
-            code = int(status)
-    return None if code in CLEAN_EXIT_STATUSES else _exit_reason(code, {})
+        at_ms = host_time_ms(event.get("timeNano"), 10**9)
+        code = _exit_status(event)
+        if at_ms is not None and event.get("Action") == "start":
+            started_ms = at_ms
+        elif at_ms is not None and code is not None and code not in CLEAN_EXIT_STATUSES:
+            crashes.append(Crash(at_ms, at_ms - started_ms, was_killed=bool(_fatal_signal(code))))
+    return crashes
+
+
+def _exit_status(event: Mapping[str, object]) -> int | None:
+    attributes = mapping(mapping(event.get("Actor")).get("Attributes"))
+    status = str(attributes.get("exitCode") or attributes.get("containerExitCode") or "")
+    return int(status) if event.get("Action") == "die" and status.isdecimal() else None
 
 
 # --- exits that were requested on the host

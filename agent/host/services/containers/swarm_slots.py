@@ -5,18 +5,29 @@ Swarm never restarts a container. It creates a new task in the same slot, so eac
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
 from typing import Literal, NamedTuple
 
 import msgspec
 
-from agent.host.services.restart_loops import LOOP_REASON, SHORT_RUN_MS
+from agent.host.services.restart_loops import (
+    LOOP_REASON,
+    SHORT_RUN_MS,
+    Crash,
+    repeated_crashes,
+    with_repeated_crashes,
+)
 from agent.host.services.service import CRASH_SHOWN_MS, Service, State, with_crash
 
 REPLACED_WITHIN_MS = 30_000
 """Time after a crash from which a worker assumes that the replacement runs on another node."""
-SHORT_TASK_MS = SHORT_RUN_MS + 5000
-"""Lifetime below which a task counts towards a restart loop. Includes Swarm's default restart delay of 5 s."""
+RESTART_DELAY_MS = 5000
+"""Swarm's default pause between the creation of a replacement task and its start."""
+SHORT_TASK_MS = SHORT_RUN_MS + RESTART_DELAY_MS
+"""Lifetime below which a task counts towards a restart loop."""
+_KILLED = re.compile(r"^killed|non-zero exit \(1[345]\d\)")
+"""Matches the reason of a task that a signal ended, in the words of the agent and of a Swarm manager."""
 
 TaskState = Literal["waiting", "unplaced", "starting", "running", "crashed", "completed", "stopped"]
 _SHOWN_STATES: Mapping[TaskState, State] = {
@@ -75,20 +86,26 @@ def slot_row(tasks: Sequence[Task], crash_count: int, now_ms: int, *, has_all_no
     if current.state == "crashed":
         # A worker has no record of a replacement on another node, so it reports the crash only briefly.
         return _mark_down(row, "restarting", current.reason) if age_ms < REPLACED_WITHIN_MS else row
-    return _with_previous_crash(row, current, tasks, age_ms)
+    return _with_previous_crash(row, current, tasks, now_ms)
 
 
-def _with_previous_crash(row: Service, current: Task, tasks: Sequence[Task], age_ms: int) -> Service:
+def _with_previous_crash(row: Service, current: Task, tasks: Sequence[Task], now_ms: int) -> Service:
     """Marks a replica as restarting or degraded if its `current` task has recently replaced a crashed task."""
     crash = _crash_before(current, tasks)
     if crash is None:
         return row
+    age_ms = now_ms - current.changed_ms
     # A task that has just completed is about to be replaced, and may belong to a loop.
     if current.state == "waiting" or (current.state == "completed" and age_ms < REPLACED_WITHIN_MS):
         return _mark_down(row, "restarting", crash.reason)
     if current.state == "starting" or age_ms < CRASH_SHOWN_MS:
-        return with_crash(row, crash.reason)
-    return row
+        row = with_crash(row, crash.reason)
+    return with_repeated_crashes(row, repeated_crashes(map(_as_crash, crashes(tasks)), now_ms), crash.reason)
+
+
+def _as_crash(task: Task) -> Crash:
+    run_ms = task.changed_ms - task.created_ms - RESTART_DELAY_MS
+    return Crash(task.changed_ms, run_ms, was_killed=_KILLED.search(task.reason) is not None)
 
 
 def _crash_before(current: Task, tasks: Sequence[Task]) -> Task | None:

@@ -53,7 +53,7 @@ class Guest(msgspec.Struct, frozen=True, kw_only=True):
     stop: Stop | None = None
     """For a stopped guest: how its latest run ended. None counts as `unclear` if the guest ran since the boot."""
     busy: str = ""
-    """Lock or operation in progress, such as `backup`. A busy guest raises no alert, but a lasting lock gets a note."""
+    """Operation in progress, such as `backup`. A busy guest raises no alert for up to a day."""
     busy_since_ms: int | None = None
     """Unix time at which the guest became busy. By default, the time at which the agent noticed."""
     moved_to: str = ""

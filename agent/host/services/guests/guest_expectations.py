@@ -17,8 +17,9 @@ from agent.host.services.expectations import (
     with_verdict,
 )
 from agent.host.services.guests.guest import Guest, Stop, StopCause
+from agent.host.services.restart_loops import CRASHES_KEPT, Crash, repeated_crashes, with_repeated_crashes
 from agent.host.services.service import VERB_STATES, Service
-from discovery.time_units import HOUR_S
+from discovery.time_units import DAY_S
 
 SETTLE_S = 8.0
 """Time for which an unexplained stop may be part of a reboot or deletion, or the hypervisor may still log its cause."""
@@ -28,7 +29,8 @@ YOUNG_RUN_S = 15.0
 """Age of a run up to which each sighting is stored. Later sightings aren't, so that an idle host writes nothing."""
 LOG_PRECISION_S = 2.0
 """Time by which a hypervisor's log may date a stop too early."""
-LASTING_LOCK_HOURS = 6
+BUSY_MAX_S = DAY_S
+"""Time after which an operation counts as hung, and no longer excuses a guest that is down or paused."""
 STOP_REASONS: Mapping[StopCause, str] = {
     "requested": "",
     "crashed": "crashed or was killed",
@@ -61,10 +63,13 @@ class ExpectedGuests:
         self._autostart_since_ms: dict[str, int] = {}
         """Time since the boot at which each guest was first seen with autostart."""
         self._steady_ids: list[str] | None = None
-        """Ids of the guests that start at boot, if all were running at the last update. Saves work on an idle host."""
+        """Ids of the watched guests, if all were running and expected at the last update. Saves work on an idle host."""
         self._evaluated_s = 0.0
+        self._crashes: dict[str, list[Crash]] = {}
+        self._crash_counts: dict[str, int] = {}
+        """Number of crashes of each guest that should alert because it crashes repeatedly."""
         self._seen_running: set[str] = set()
-        """Ids of the guests that start at boot and that this process has seen running."""
+        """Ids of the watched guests that this process has seen running."""
         self.commands: dict[str, str] = {}
         """Verb of each operator's command in progress, by guest id."""
 
@@ -75,6 +80,10 @@ class ExpectedGuests:
         tracked = self._expectations.remembered(self._source).get(guest.id)
         return tracked is not None and tracked.is_expected and not tracked.missing
 
+    def _is_expected(self, guest: Guest) -> bool:
+        tracked = self._expectations.remembered(self._source).get(guest.id)
+        return tracked is not None and tracked.is_expected
+
     @property
     def has_tracked_guests(self) -> bool:
         return bool(self._expectations.remembered(self._source))
@@ -84,38 +93,64 @@ class ExpectedGuests:
 
     def may_have_problem(self, guest: Guest) -> bool:
         """Returns False if a guest's row has neither a failure nor a note. Cheaper than building the row."""
-        return guest.state in ("paused", "failed") or bool(guest.busy) or guest.id in self._verdicts
+        is_halted = guest.state in ("paused", "failed")
+        return is_halted or bool(guest.busy) or guest.id in self._verdicts or guest.id in self._crash_counts
 
     def update(self, guests: Sequence[Guest], now: Moment, *, in_transition: bool = False) -> None:
         """Evaluates a reading of all guests. An omitted guest counts as deleted.
 
         `in_transition` means that the host is shutting down, or is starting or stopping all guests.
         """
-        down = (guest.id for guest in guests if guest.state in ("stopped", "failed") and not guest.busy)
-        self._down_since_s = {id_: self._down_since_s.get(id_, now.boottime_s) for id_ in down}
         busy = (guest.id for guest in guests if guest.busy)
         self._busy_since_s = {id_: self._busy_since_s.get(id_, now.boottime_s) for id_ in busy}
+        guests = [self._without_hung_operation(guest, now) for guest in guests]
+        down = (guest.id for guest in guests if guest.state in ("stopped", "failed") and not guest.busy)
+        self._down_since_s = {id_: self._down_since_s.get(id_, now.boottime_s) for id_ in down}
 
-        autostarted = [guest for guest in guests if guest.autostart]
-        running_ids = [guest.id for guest in autostarted if guest.state == "running" and not guest.busy]
-        are_all_running = len(running_ids) == len(autostarted)
-        has_new_run = any(_was_young(guest, self._evaluated_s) for guest in autostarted)
-        if are_all_running and running_ids == self._steady_ids and not has_new_run:
+        watched = [
+            guest for guest in guests if guest.autostart or guest.state != "stopped" or self.is_tracked(guest)
+        ]
+        running_ids = [guest.id for guest in watched if guest.state == "running" and not guest.busy]
+        is_steady = len(running_ids) == len(watched) and all(map(self._is_expected, watched))
+        has_new_run = any(_was_young(guest, self._evaluated_s) for guest in watched)
+        if is_steady and running_ids == self._steady_ids and not has_new_run and not self._crash_counts:
             return
         self._evaluated_s = now.boottime_s
-        self._seen_running = {guest.id for guest in autostarted} & self._seen_running.union(running_ids)
-        self._steady_ids = running_ids if are_all_running else None
+        self._seen_running = {guest.id for guest in watched} & self._seen_running.union(running_ids)
+        self._steady_ids = running_ids if is_steady else None
 
+        autostarted = [guest for guest in guests if guest.autostart]
         self._autostart_since_ms = {
             guest.id: self._autostart_since_ms.get(guest.id, now.boot.age_ms) for guest in autostarted
         }
         for guest in autostarted:
             if self._has_unnoticed_crash(guest, now):
                 self._expectations.expect(self._source, guest.id, now.boot)
-        observations = {guest.id: self._observe(guest, now, in_transition) for guest in autostarted}
+        observations = {guest.id: self._observe(guest, now, in_transition) for guest in watched}
+        self._count_crashes(observations, now)
         delays_ms = sum(guest.start_delay_ms for guest in autostarted)
         delayed_boot = Boot(now.boot.id, now.boot.age_ms - delays_ms)
         self._verdicts = self._expectations.update(self._source, delayed_boot, observations)
+
+    def _count_crashes(self, observations: Mapping[str, Observation], now: Moment) -> None:
+        """Records the crashes that ended a run, because high availability may restart a guest before it alerts."""
+        now_ms = round(now.boottime_s * 1000)
+        series = {}
+        for guest_id, tracked in self._expectations.remembered(self._source).items():
+            status = observations[guest_id].status if guest_id in observations else "released"
+            crashes = [] if status in ("stopped", "released") else self._crashes.get(guest_id, [])
+            if status == "ended" and tracked.seen_running_s and tracked.boot == now.boot.id:
+                run_ms = now_ms - round(tracked.seen_running_s * 1000)
+                crashes = [*crashes, Crash(now_ms, run_ms, was_killed=True)][-CRASHES_KEPT:]
+            if crashes:
+                series[guest_id] = crashes
+        self._crashes = series
+        counts = {guest_id: repeated_crashes(crashes, now_ms) for guest_id, crashes in series.items()}
+        self._crash_counts = {guest_id: count for guest_id, count in counts.items() if count}
+
+    def _without_hung_operation(self, guest: Guest, now: Moment) -> Guest:
+        is_hung = guest.busy and self._busy_s(guest, now) >= BUSY_MAX_S
+        return msgspec.structs.replace(guest, busy="") if is_hung else guest
 
     def release(self, guest: Guest, now: Moment) -> None:
         """Stops expecting a guest that is already down, because an operator has stopped it."""
@@ -141,7 +176,8 @@ class ExpectedGuests:
         return stop.run_started_ms is not None and now.after_boot_us(stop.run_started_ms) > monitored_since_us
 
     def _observe(self, guest: Guest, now: Moment, in_transition: bool) -> Observation:
-        """Classifies a guest that starts at boot."""
+        if guest.state == "stopped" and not guest.autostart:
+            return self._observe_stopped_without_autostart(guest, now, in_transition)
         if guest.state == "stopped":
             return self._observe_stopped(guest, now, in_transition)
         if guest.busy or guest.state == "failed":  # a backup briefly starts a stopped VM
@@ -149,8 +185,29 @@ class ExpectedGuests:
         seen_s = self._seen_running_s(guest, now)
         if not seen_s or _was_young(guest, seen_s):
             seen_s = now.boottime_s
-        # A crash alerts after any uptime, and often looks like a clean exit. A guest is therefore expected at once.
-        return Observation("running", EXPECTED_AFTER_MS, seen_running_s=seen_s)
+        if guest.autostart:
+            # A crash alerts after any uptime, and often looks like a clean exit, so the guest is expected at once.
+            return Observation("running", EXPECTED_AFTER_MS, seen_running_s=seen_s)
+        started_s = seen_s if guest.started_s is None else guest.started_s
+        return Observation("running", round((now.boottime_s - started_s) * 1000), seen_running_s=seen_s)
+
+    def _observe_stopped_without_autostart(
+        self, guest: Guest, now: Moment, in_transition: bool
+    ) -> Observation:
+        """Classifies a guest that may be shut down at any time, so that only a recorded crash counts as a failure."""
+        if not self._is_expected(guest):
+            return Observation("released")
+        observation = self._observe_stopped(guest, now, in_transition)
+        has_crashed = guest.stop is not None and guest.stop.cause == "crashed"
+        has_failed = guest.id in self._expectations.verdicts(self._source)
+        if has_failed and has_crashed and observation.status != "stopped":
+            return Observation("unknown")  # a reboot is no recovery
+        is_undecided = observation.status == "unknown" and not has_failed
+        return (
+            observation
+            if is_undecided or (observation.status == "ended" and has_crashed)
+            else Observation("released")
+        )
 
     def _seen_running_s(self, guest: Guest, now: Moment) -> float:
         """Returns the stored time at which a guest was seen running during this boot, or 0."""
@@ -213,22 +270,21 @@ class ExpectedGuests:
             guest_unit=guest.unit,
             cgroup=guest.cgroup,
         )
-        return with_verdict(self._with_condition(row, guest, now), self._verdicts.get(guest.id))
+        row = self._with_condition(row, self._without_hung_operation(guest, now))
+        row = with_repeated_crashes(row, self._crash_counts.get(guest.id, 0), None)
+        return with_verdict(row, self._verdicts.get(guest.id))
 
-    def _with_condition(self, row: Service, guest: Guest, now: Moment) -> Service:
-        """Returns the row with the guest's error, command in progress, lock, pause or last stop."""
+    def _with_condition(self, row: Service, guest: Guest) -> Service:
+        """Returns the row with the guest's error, command or operation in progress, pause or last stop."""
         replace = msgspec.structs.replace
         if guest.state == "failed":
-            return replace(row, state="failed", bad=True, one_off=not guest.autostart)
+            return replace(
+                row, state="failed", bad=True, one_off=not (guest.autostart or self._is_expected(guest))
+            )
         if guest.id in self.commands:
             return replace(row, state=VERB_STATES[self.commands[guest.id]])
         if guest.busy:
-            if self._busy_s(guest, now) < LASTING_LOCK_HOURS * HOUR_S:
-                return replace(row, reason=f"busy: {guest.busy}")
-            note = (
-                f"locked for over {LASTING_LOCK_HOURS} hours ({guest.busy}), so a crash would raise no alert"
-            )
-            return replace(row, reason=note, note=note)
+            return replace(row, reason=f"busy: {guest.busy}")
         if guest.state == "paused":
             return replace(row, health="degraded", reason=PAUSED_REASON, note=PAUSED_REASON)
         if guest.state == "stopped" and guest.stop is not None and guest.stop.cause != "unclear":

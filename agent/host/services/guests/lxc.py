@@ -10,28 +10,17 @@ from pathlib import Path
 import msgspec
 
 from agent.host.services.guests.guest import MAYBE_REQUESTED, REQUEST_VALID_S, Guest, Stop
-from agent.host.services.guests.guest_files import (
-    ParsedFiles,
-    list_folder,
-    process_started_s,
-    running_lxc_folders,
-)
+from agent.host.services.guests.guest_files import list_folder, process_started_s, running_lxc_folders
+from agent.host.services.guests.lxc_config import LxcConfig, LxcConfigs
 from agent.host.services.guests.lxc_stop_requests import PAYLOAD_PREFIX, StopRequests
 from agent.host.services.process_table import Process, read_text, scan_processes
 from agent.process.event_log import wall_ms
 from discovery.text import os_text
 
-DEFAULT_PATH = "/var/lib/lxc"
 INIT_SEARCHES_MAX = 5
 """Number of process scans after which the init of a container with a custom cgroup stays unknown."""
 _UNOBSERVED_STOP = Stop("unclear", reason=f"stopped while the agent wasn't watching: {MAYBE_REQUESTED}")
-_SETTING = re.compile(r"""^[ \t]*lxc\.([\w.]+)[ \t]*=[ \t]*["']?([^"'\r\n]*)""", re.MULTILINE)
 _MONITOR_TITLE = re.compile(r"\[lxc monitor\] (/.*) ([^ \0]+)")
-
-
-class _Config(msgspec.Struct, frozen=True):
-    autostart: bool
-    start_delay_ms: int
 
 
 class _Run(msgspec.Struct):
@@ -51,8 +40,7 @@ class Lxc:
     def __init__(self, root: Path) -> None:
         self._root_path = root
         self._root = str(root).rstrip("/")
-        self._host_config = ParsedFiles(_parse_lxc_path)
-        self._configs = ParsedFiles(_parse_config)
+        self._configs = LxcConfigs(self._root)
         self._requests = StopRequests(self._root)
         self._has_proxmox = False
         self._enabled_units: set[str] = set()
@@ -61,8 +49,11 @@ class Lxc:
         self._stops: dict[str, Stop] = {}
 
     def read(self) -> list[Guest]:
-        lxc_path = self._root + (self._host_config.get(f"{self._root}/etc/lxc/lxc.conf") or DEFAULT_PATH)
-        configs = self._read_configs(lxc_path)
+        lxc_path = self._configs.lxc_path()
+        names = [name for name in sorted(list_folder(lxc_path)) if name != "lost+found"]
+        configs = self._configs.read(
+            [f"{lxc_path}/{name}" for name in names if not self._belongs_to_proxmox(name)]
+        )
         self._stops = {folder: stop for folder, stop in self._stops.items() if folder in configs}
         if not configs:
             self._runs = {}
@@ -85,18 +76,6 @@ class Lxc:
 
         self._enabled_units = set(list_folder(f"{self._root}/etc/systemd/system/multi-user.target.wants"))
         return [self._describe(folder, config) for folder, config in configs.items()]
-
-    def _read_configs(self, lxc_path: str) -> dict[str, _Config]:
-        """Returns the configuration of each container, by its folder."""
-        configs = {}
-        for name in sorted(list_folder(lxc_path)):
-            if name == "lost+found" or self._belongs_to_proxmox(name):
-                continue
-            config = self._configs.get(f"{lxc_path}/{name}/config")
-            if config is not None:
-                configs[f"{lxc_path}/{name}"] = config
-        self._configs.prune()
-        return configs
 
     def _belongs_to_proxmox(self, name: str) -> bool:
         if name.isdecimal() and not self._has_proxmox:
@@ -150,7 +129,7 @@ class Lxc:
                 inits.setdefault(f"{lxc_path}/{cgroup.removeprefix(PAYLOAD_PREFIX)}", process)
         return inits
 
-    def _describe(self, folder: str, config: _Config) -> Guest:
+    def _describe(self, folder: str, config: LxcConfig) -> Guest:
         name = folder.rpartition("/")[2]
         unit = f"lxc@{name}.service"
         guest = Guest(
@@ -189,20 +168,3 @@ class Lxc:
                 ["systemctl", "restart", guest.unit] if has_unit else ["lxc-start", "-n", guest.name]
             )
         return commands
-
-
-def _parse_lxc_path(text: str) -> str:
-    return str(dict(_SETTING.findall(text)).get("lxcpath", "")).strip().rstrip("/")
-
-
-def _parse_config(text: str) -> _Config:
-    settings = {}
-    groups: list[str] = []
-    for key, value in _SETTING.findall(text):
-        settings[key] = value.strip()
-        if key == "group":  # each line adds groups, and an empty one clears the list
-            groups = [*groups, *value.split()] if value.strip() else []
-    # At boot, LXC starts only the group `onboot` and the containers without a group.
-    autostart = settings.get("start.auto") == "1" and (not groups or "onboot" in groups)
-    delay_s = settings.get("start.delay", "")
-    return _Config(autostart, int(delay_s[:9]) * 1000 if delay_s.isdecimal() else 0)

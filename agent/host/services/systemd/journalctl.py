@@ -7,10 +7,12 @@ import contextlib
 import logging
 import os
 import re
-from collections.abc import AsyncGenerator, Iterable
+import time
+from collections.abc import AsyncGenerator, Awaitable, Callable, Hashable, Iterable
+from functools import partial
 from math import inf
 from pathlib import Path
-from typing import NamedTuple
+from typing import Generic, NamedTuple, TypeVar
 
 from agent.core.api.logs import Position, SentLine
 from agent.host.log_query import LogQuery, next_position, split_position
@@ -23,11 +25,14 @@ from agent.process.privileges import agent_user, group_grant
 from agent.process.run_program import open_output
 from agent.process.system.cause_line import LINES_READ, cause_line, looks_like_error
 from agent.process.system.path_calls import call_on_path
+from discovery.bounded_dict import BoundedDict
 from discovery.error_log import log_and_ignore
 from discovery.errors import Refused
 from discovery.text import clean
 
 logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
 
 ENTRY_MAX_BYTES = 1 << 20
 LINE_MAX_CHARS = 1 << 16
@@ -40,11 +45,13 @@ NO_JOURNAL = (
 )
 MESSAGE_TIMEOUT_S = 1.0
 """Time for which a list of services waits for the journal line that explains a failure."""
-SLOW_LOOKUP_TIMEOUT_S = 20.0
-"""Time for which the search for that line may continue in the background."""
-SLOW_LOOKUPS_MAX = 2
-"""Maximum number of such searches. Each is a process on a host that is already slow."""
-CACHED_MESSAGES_MAX = 200
+WAIT_CREDIT_S = 2.0
+"""Longest total wait for the lookups of units that fail together."""
+WAIT_SHARE = 0.1
+"""Share of the time for which callers may wait for lookups in the long run."""
+LOOKUP_TIMEOUT_S = 20.0
+"""Time for which a lookup may continue in the background."""
+CONCURRENT_LOOKUPS_MAX = 2
 _GREP_SAFE_TEXT = re.compile(r"(?!.*(  |\\))[ -~]+")
 """Matches search texts that can be passed to `journalctl --grep`: printable ASCII without backslashes or double
 spaces.
@@ -371,51 +378,71 @@ def with_message(reason: str | None, message: str) -> str:
     return ": ".join(filter(None, (reason, message)))
 
 
-class _Lookup(NamedTuple):
-    """A running search for a failure's journal line. Callers wait for it until the loop's time `wait_until`."""
+class Lookups(Generic[T]):
+    """Reads the journal of units in the background, and keeps the latest result for each unit.
 
-    task: asyncio.Task[None]
-    wait_until: float
+    Each lookup is a process. If hundreds of units fail at once, the lookups queue up and callers stop waiting for them.
+    """
+
+    def __init__(self) -> None:
+        self._results = BoundedDict[str, tuple[Hashable, T]]()
+        self._tasks: dict[str, asyncio.Task[None]] = {}
+        self._slots = asyncio.Semaphore(CONCURRENT_LOOKUPS_MAX)
+        self._credit_s = WAIT_CREDIT_S
+        self._credited_at = time.monotonic()
+
+    def is_pending(self, name: str) -> bool:
+        return name in self._tasks
+
+    def latest(self, name: str) -> T | None:
+        """Returns the result of a unit's last finished lookup, whichever event it was for."""
+        _, result = self._results.get(name, (None, None))
+        return result
+
+    async def get(self, name: str, event: Hashable, read: Callable[[], Awaitable[T]]) -> T | None:
+        """Returns the result of `read`, which runs once for each `event` of a unit; None if it isn't ready yet."""
+        if not self._has_result(name, event):
+            if name not in self._tasks:
+                self._tasks[name] = asyncio.create_task(self._look_up(name, event, read))
+            await self._wait(self._tasks[name])
+        return self.latest(name) if self._has_result(name, event) else None
+
+    def _has_result(self, name: str, event: Hashable) -> bool:
+        return name in self._results and self._results[name][0] == event
+
+    async def _look_up(self, name: str, event: Hashable, read: Callable[[], Awaitable[T]]) -> None:
+        try:
+            async with self._slots:
+                self._results[name] = event, await read()
+        finally:
+            del self._tasks[name]
+
+    async def _wait(self, task: asyncio.Task[None]) -> None:
+        began_at = time.monotonic()
+        self._credit_s = min(WAIT_CREDIT_S, self._credit_s + (began_at - self._credited_at) * WAIT_SHARE)
+        self._credited_at = began_at
+        await asyncio.wait([task], timeout=min(MESSAGE_TIMEOUT_S, self._credit_s))
+        self._credit_s = max(0.0, self._credit_s - (time.monotonic() - began_at))
+        if task.done():
+            task.result()  # raises an unexpected error
 
 
-class FailureMessages:
+class FailureMessages(Lookups[str]):
     """Cache of the units' failure messages. Each failure is looked up once."""
 
     def __init__(self, uid: int | None = None) -> None:
+        super().__init__()
         self._uid = uid
-        self._messages: dict[tuple[str, int], str] = {}
-        self._lookups: dict[tuple[str, int], _Lookup] = {}
 
     async def message_of(self, name: str, failed_at: int, *, own: bool) -> str:
-        """Returns the journal line that explains a unit's failure, or "". Cached per failure time `failed_at`.
+        """Returns the journal line that explains a unit's failure at `failed_at`; empty if it isn't known yet."""
+        return await self.get(name, failed_at, partial(self._read, name, own=own)) or ""
 
-        If the journal is slow, returns "" and continues the lookup, so that a later call gets the line.
-        """
-        key = (name, failed_at)
-        if key in self._messages:
-            return self._messages[key]
-
-        loop = asyncio.get_running_loop()
-        if key not in self._lookups:
-            may_be_slow = len(self._lookups) < SLOW_LOOKUPS_MAX
-            timeout_s = MESSAGE_TIMEOUT_S + (SLOW_LOOKUP_TIMEOUT_S if may_be_slow else 0)
-            task = asyncio.create_task(self._look_up(name, failed_at, timeout_s, own=own))
-            task.add_done_callback(lambda _: self._lookups.pop(key))
-            self._lookups[key] = _Lookup(task, loop.time() + MESSAGE_TIMEOUT_S)
-        task, wait_until = self._lookups[key]
-        await asyncio.wait([task], timeout=max(0.0, wait_until - loop.time()))
-        if task.done():
-            task.result()  # raises an unexpected error
-        else:
-            logger.debug("%s: the journal is slow, so the failure has no cause yet", name)
-        return self._messages.get(key, "")
-
-    async def _look_up(self, name: str, failed_at: int, timeout_s: float, *, own: bool) -> None:
+    async def _read(self, name: str, *, own: bool) -> str:
         lines: list[JournalLine] = []
         with log_and_ignore(logger, "reading the journal of a failed unit", Refused, TimeoutError):
-            async with asyncio.timeout(timeout_s):
+            async with asyncio.timeout(LOOKUP_TIMEOUT_S):
                 lines = [
                     line async for line in read_journal(name, LogQuery(LINES_READ), own=own, uid=self._uid)
                 ]
-        newest = list(self._messages.items())[-CACHED_MESSAGES_MAX:]
-        self._messages = dict(newest) | {(name, failed_at): failure_line(lines)}
+        return failure_line(lines)

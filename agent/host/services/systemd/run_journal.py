@@ -42,6 +42,11 @@ async def failed_units(bus: Bus, since_ms: int) -> set[str]:
     return {entry.unit for entry in await _read(bus, since_ms, (FAILED, START_FAILED))}
 
 
+async def stopped_units(bus: Bus, since_ms: int) -> set[str]:
+    """Returns the names of the units that were stopped on request since a Unix time. Raises OSError or Refused."""
+    return {entry.unit for entry in await _read(bus, since_ms, (STOPPED,), job_type="stop")}
+
+
 async def finished_runs(bus: Bus, name: str, since_ms: int) -> list[Run]:
     """Returns a unit's runs, oldest first, except those that a stop request or a shutdown ended."""
     entries = await _read(bus, since_ms, (FAILED, START_FAILED, SUCCEEDED, STOPPED), name)
@@ -62,7 +67,9 @@ async def was_stopped(bus: Bus, name: str, run: Run) -> bool:
     return any(entry.run_id == run.id and entry.at_ms - run.at_ms <= SAME_STOP_MS for entry in entries)
 
 
-async def _read(bus: Bus, since_ms: int, message_ids: tuple[str, ...], unit: str = "") -> list[_Entry]:
+async def _read(
+    bus: Bus, since_ms: int, message_ids: tuple[str, ...], unit: str = "", job_type: str = ""
+) -> list[_Entry]:
     """Returns the journal entries that systemd logged with one of `message_ids` since a Unix time, newest first."""
     prefix = "USER_" if bus.own else ""
     fields = ("MESSAGE_ID", f"{prefix}UNIT", f"{prefix}INVOCATION_ID", "JOB_RESULT")
@@ -72,6 +79,8 @@ async def _read(bus: Bus, since_ms: int, message_ids: tuple[str, ...], unit: str
     options += [f"MESSAGE_ID={message_id}" for message_id in message_ids]
     if unit:
         options.append(f"{prefix}UNIT={unit}")
+    if job_type:
+        options.append(f"JOB_TYPE={job_type}")
 
     entries: list[_Entry] = []
     async with asyncio.timeout(TIMEOUT_S), contextlib.aclosing(read_entries(fields, options)) as lines:

@@ -162,7 +162,11 @@ class SystemdConnection:
             body=list(body),
         )
         try:
-            async with asyncio.timeout(CALL_TIMEOUT_S), self._slots:
+            async with self._slots, asyncio.timeout(CALL_TIMEOUT_S):
+                # After a disconnect, dbus-fast would register the closed descriptor with the event loop. By then, the
+                # number may belong to another socket or pipe.
+                if not self._connection.connected:
+                    raise EOFError
                 response = await self._connection.call(message)
         except (TimeoutError, EOFError, OSError) as error:
             logger.debug("D-Bus call %s on %s failed: %s", member, path, type(error).__name__)

@@ -7,7 +7,7 @@ import contextlib
 import logging
 import os
 import time
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -19,7 +19,7 @@ from agent.core.reading import NEVER, READ_TIMEOUT_S, Reading
 from agent.host.log_query import LogQuery
 from agent.host.services.expectations import Expectations
 from agent.host.services.process_table import user_of
-from agent.host.services.service import CRASH_PREFIX, Outcome, Service, mark_stale, unit_state, with_crash
+from agent.host.services.service import Outcome, Service, mark_stale, unit_state
 from agent.host.services.systemd.journalctl import (
     FailureMessages,
     journal_permission_message,
@@ -35,7 +35,7 @@ from agent.host.services.systemd.systemd_dbus import (
     open_systemd,
 )
 from agent.host.services.systemd.unit_control import UnitControl, find_unit
-from agent.host.services.systemd.unit_crashes import UnitCrashes, units_changed_ns
+from agent.host.services.systemd.unit_crashes import units_changed_ns
 from agent.host.services.systemd.unit_details import UnitOutput, find_output
 from agent.host.services.systemd.unit_ends import monotonic_us
 from agent.host.services.systemd.unit_rows import UnitDescriber, with_installed_services
@@ -47,6 +47,7 @@ from discovery.error_log import log_and_ignore
 from discovery.errors import Refused, Unreachable
 
 if TYPE_CHECKING:
+    from agent.host.services.systemd.problem_units import ProblemUnits
     from agent.host.services.systemd.timer_runs import TimerRuns
     from agent.host.services.systemd.unit_watch import UnitWatch
 
@@ -54,11 +55,8 @@ logger = logging.getLogger(__name__)
 
 LIST_TIMEOUT_S = 4.5
 """Timeout for listing units. After a timeout, the host's other services are still shown."""
-SETTLED_MS = 60_000
-"""Age of a unit's failure after which all related log lines have reached the journal."""
 STATES_MAX_AGE_S = 300.0
 """Time for which the states of services are reused while no unit starts or stops."""
-FAILED_STATES = ("failed", "auto-restart", "auto-restart-queued")
 NO_SYSTEMD = "systemd doesn't answer, so its units are not shown"
 ACTIVE_STATES = frozenset({"running", "restarting", "starting", "stopping", "failed"})
 
@@ -80,7 +78,7 @@ class SystemdServices:
         failure_messages = FailureMessages(uid)
         self._describer = UnitDescriber(failure_messages)
         self._control = UnitControl(failure_messages)
-        self._crashes = UnitCrashes()
+        self._problems: dict[bool, ProblemUnits] = {}
         self._states = Report[Service]([])
         self._states_changed_ns: int | None = None
         self._states_at = NEVER
@@ -131,6 +129,13 @@ class SystemdServices:
         )
         return [row for row in rows if row.name in wanted]
 
+    def _problems_of(self, manager: SystemdConnection) -> ProblemUnits:
+        from agent.host.services.systemd.problem_units import ProblemUnits  # only for hosts with systemd
+
+        if manager.bus.own not in self._problems:
+            self._problems[manager.bus.own] = ProblemUnits(self._describer)
+        return self._problems[manager.bus.own]
+
     async def _with_failed_runs(
         self,
         manager: SystemdConnection,
@@ -157,15 +162,14 @@ class SystemdServices:
     ) -> list[Service]:
         """Returns `rows` plus the units with problems that systemd doesn't report as failures.
 
-        Examples are an unexpected exit and a restart loop. `with_notes` also looks for stopped timers, hanging
-        timer-driven services and failed reloads.
+        Examples are an unexpected exit and a restart loop. `with_notes` also looks for failed reloads.
         """
         from agent.host.services.systemd.unit_watch import UnitWatch  # a host without systemd doesn't need it
 
         own = manager.bus.own
         if own not in self._watches:
             self._watches[own] = UnitWatch(self._source(own=own), self._expectations, self._describer)
-        started = self._crashes.started(manager.bus)
+        started = self._problems_of(manager).crashes.started()
         return await self._watches[own].apply(manager, rows, started, with_notes=with_notes)
 
     @property
@@ -197,7 +201,7 @@ class SystemdServices:
         """Returns the failed units, including crashed services that systemd is about to restart or just restarted.
 
         `is_unchanged` means that no unit has started or stopped since the last call, so old failures come from the
-        cache. Reading a failure takes ten D-Bus calls, and hosts accumulate hundreds.
+        cache. Reading a failure takes about 30 D-Bus calls, and hosts accumulate hundreds.
         """
         report = await self._read(
             "failed", partial(self._list_failed, is_unchanged=is_unchanged), READ_TIMEOUT_S + 1
@@ -207,16 +211,14 @@ class SystemdServices:
     def unread(self, request: str | None = "failed") -> list[UnreadSource]:
         """Returns the systemd instances that didn't respond to their latest query.
 
-        `request` names the query to consider, such as "failed" for the list of failed units. None considers all
-        queries.
+        `request` names the query to consider, such as "failed" for the list of failed units. None considers both
+        that query, on which the alerts depend, and the latest of any kind.
         """
+        readings = list(self._readings.get(request or "failed", {}).values())
         if request is None:
-            readings = self._all_readings()
-        else:
-            readings = list(self._readings.get(request, {}).values())
-        readings.sort(key=lambda reading: max(reading.tried_at, reading.late_at))
-        latest_by_source = {reading.source: reading for reading in readings}
-        return [each for reading in latest_by_source.values() for each in reading.unread()]
+            by_time = sorted(self._all_readings(), key=lambda reading: max(reading.tried_at, reading.late_at))
+            readings += {reading.source: reading for reading in by_time}.values()
+        return list({each.source: each for reading in readings for each in reading.unread()}.values())
 
     def sources(self) -> set[str]:
         """Returns the names of the systemd instances that have responded at least once."""
@@ -262,41 +264,26 @@ class SystemdServices:
 
     async def _list_failed(self, manager: SystemdConnection, is_unchanged: bool) -> list[Service]:
         """Lists the failed and recently crashed units of one systemd instance."""
-        units = await manager.services(*FAILED_STATES, suffixes=(SUFFIX, *OTHER_SUFFIXES))
-        last = self._readings["failed"][manager.bus.own]
-        crashes = await self._crashes.recent(manager)
-        restarted, crashes = await _restarted_units(manager, crashes, last.value)
-        units += restarted
-
-        cached = _old_failures(last) if is_unchanged and not last.reason else {}
-        rows = [
-            await self._describer.describe(manager, unit, None) for unit in units if unit.name not in cached
-        ]
-        if cached:
-            cached = _old_failures(last)  # again, so that the ages include the time of the calls above
-            rows += [cached[unit.name] for unit in units if unit.name in cached]
-        rows = [with_crash(row, crashes.get(row.name)) for row in rows]
+        rows = await self._problems_of(manager).rows(manager, is_unchanged=is_unchanged)
         rows = await self._with_failed_runs(manager, await self._with_missing_units(manager, rows))
         return [row for row in rows if row.bad]
 
     async def _list_rows(self, manager: SystemdConnection, every: bool) -> list[Service]:
         adopted = self._adopted_names()
         loaded = {unit.name: unit for unit in await manager.services()}
-        crashes = await self._crashes.recent(manager)
+        problems = self._problems_of(manager)
+        rows = [row for row in await problems.rows(manager) if row.name not in adopted]
+        described = {row.name for row in rows}
+
+        async def describe(unit: UnitRow) -> Service:
+            row = await self._describer.describe(manager, unit, adopted.get(unit.name))
+            return problems.with_crashes(row)
 
         def needs_details(unit: UnitRow) -> bool:
-            state = unit_state(unit.active, unit.sub)
-            has_problem = state in ("failed", "restarting") or unit.name in crashes
-            return has_problem or unit.name in adopted or (every and state in ACTIVE_STATES)
+            is_active = unit_state(unit.active, unit.sub) in ACTIVE_STATES
+            return unit.name in adopted or (every and is_active and unit.name not in described)
 
-        describe = partial(self._describer.describe, manager)
-        detailed = filter(needs_details, loaded.values())
-        rows = await asyncio.gather(*(describe(unit, adopted.get(unit.name)) for unit in detailed))
-        rows = [with_crash(row, crashes.get(row.name)) for row in rows]
-
-        # Mounts, sockets and timers are listed only when they have failed.
-        others = await manager.services("failed", suffixes=OTHER_SUFFIXES)
-        rows += await asyncio.gather(*(describe(unit, None) for unit in others))
+        rows += await asyncio.gather(*map(describe, filter(needs_details, loaded.values())))
         if every:
             rows = await with_installed_services(manager, rows, loaded)
         rows = await self._with_missing_units(manager, rows, with_notes=True)
@@ -378,41 +365,11 @@ def _freshest_rows(reading: Reading[list[Service]], failed: Reading[list[Service
     return rows
 
 
-async def _restarted_units(
-    manager: SystemdConnection, recent_crashes: Mapping[str, str], previous: list[Service]
-) -> tuple[list[UnitRow], dict[str, str]]:
-    """Returns (units that systemd restarted after a crash, crash reasons by unit name).
-
-    `previous` holds the failed services of the last poll. Those that are still starting remain in the result, even if
-    their crash is no longer in `recent_crashes`.
-    """
-    crashes = dict(recent_crashes)
-    starting = {
-        row.name: (row.reason or "").removeprefix(CRASH_PREFIX) for row in previous if row.state == "starting"
-    }
-    if not crashes and not starting:
-        return [], crashes
-    units = await manager.services()
-    for unit in units:
-        if unit.name in starting and unit_state(unit.active, unit.sub) == "starting":
-            crashes.setdefault(unit.name, starting[unit.name])
-    return [unit for unit in units if unit.name in crashes], crashes
-
-
 async def _list_states(manager: SystemdConnection) -> list[Service]:
     states = {unit.name: unit_state(unit.active, unit.sub) for unit in await manager.services()}
     return [
         Service(name=name, kind="unit", state=state, bad=state == "failed") for name, state in states.items()
     ]
-
-
-def _old_failures(last: Reading[list[Service]]) -> dict[str, Service]:
-    """Returns the units in `last` that failed over SETTLED_MS ago and need no rereading, with their ages updated."""
-    return {
-        row.name: msgspec.structs.replace(row, since_ms=row.since_ms + (last.age_ms or 0))
-        for row in last.value
-        if row.state == "failed" and row.since_ms is not None and row.since_ms > SETTLED_MS
-    }
 
 
 async def user_bus_notes() -> list[str]:

@@ -23,6 +23,8 @@ from agent.host.services.systemd.run_journal import failed_units, finished_runs,
 from agent.host.services.systemd.systemd_dbus import MANAGER, PODMAN_CHECK, ROOT, SystemdConnection
 from agent.host.services.systemd.unit_crashes import last_crash, manager_changed_ns
 from agent.host.services.systemd.unit_details import read_job
+from agent.host.services.systemd.unit_lifetime import runs_to_completion
+from agent.host.services.systemd.unit_sweep import Sweep
 from agent.host.services.timer_jobs import TimerJob
 from agent.process.event_log import wall_ms
 from agent.process.system.path_calls import call_on_path
@@ -56,6 +58,9 @@ class TimerRuns:
         self._jobs: dict[str, TimerJob] = {}
         """Schedules of the jobs that have a remembered failure."""
         self._failed: set[str] = set()
+        self._sweep = Sweep[str]()
+        self._unread: dict[str, int | None] = {}
+        """Units whose new result is yet to be read, each with the Unix time from which the journal has its runs."""
         self._aborted: dict[str, str] = {}
         """Id of each job's last run that a stop request ended."""
         self._changed_ns: int | None = None
@@ -72,7 +77,10 @@ class TimerRuns:
         failed units.
         """
         async with self._lock:
-            failed = {row.name for row in rows if row.state == "failed" and row.bad}
+            # A failure without a time isn't described yet, and may turn out to be a requested stop.
+            failed = {
+                row.name for row in rows if row.state == "failed" and row.bad and row.since_ms is not None
+            }
             changed_ns = await call_on_path(
                 "the folder of systemd's units", lambda: manager_changed_ns(manager.bus)
             )
@@ -118,13 +126,16 @@ class TimerRuns:
         These are the units that have a stored failure (`remembered`), have runs in the journal since `since_ms`
         (`logged`), or are new in `failed` since the last poll.
         """
-        for name in sorted(remembered | logged | (failed - self._failed)):
-            if not name.endswith(SUFFIX) or PODMAN_CHECK.fullmatch(name):
-                continue
-            journal_since_ms = since_ms if name in logged else None
-            # The unit may have just disappeared.
-            with log_and_ignore(logger, "reading a timer job", Refused):
-                await self._update_job(manager, name, journal_since_ms, name in failed)
+        for name in logged:
+            self._unread[name] = self._unread.get(name) or since_ms
+        for name in failed - self._failed:
+            self._unread.setdefault(name, None)
+        for name in self._sweep.due(sorted(remembered | self._unread.keys())):
+            if name.endswith(SUFFIX) and not PODMAN_CHECK.fullmatch(name):
+                # The unit may have just disappeared.
+                with log_and_ignore(logger, "reading a timer job", Refused):
+                    await self._update_job(manager, name, self._unread.get(name), name in failed)
+            self._unread.pop(name, None)
 
     def _is_due(self, failed: set[str]) -> bool:
         """Returns True if the failure records of the timer-driven services need an update.
@@ -135,7 +146,7 @@ class TimerRuns:
         # A job's state may change a moment after systemd's unit directory, so a failed job is always read again.
         has_open_failure = any(each.succeeded_ms is None and each.unscheduled_ms is None for each in failures)
         has_expired_failure = any(each.has_expired(wall_ms()) for each in failures)
-        return has_open_failure or has_expired_failure or failed != self._failed
+        return has_open_failure or has_expired_failure or failed != self._failed or bool(self._unread)
 
     def _is_search_due(self, failed: set[str], changed_ns: int | None, is_client_request: bool) -> bool:
         has_changed = changed_ns != self._changed_ns
@@ -168,7 +179,7 @@ class TimerRuns:
             return
 
         failure = before
-        if not await _runs_to_completion(manager, path):
+        if not await runs_to_completion(manager, path):
             failure = None
         elif job is not None:
             runs = [] if since_ms is None else await _logged_runs(manager, name, since_ms, before)
@@ -230,17 +241,6 @@ class TimerRuns:
                 row = by_name.get(name, Service(name=name, kind="unit", state="stopped"))
                 by_name[name] = _with_failure(row, failure, self._jobs.get(name), wall_ms())
         return list(by_name.values())
-
-
-async def _runs_to_completion(manager: SystemdConnection, path: str) -> bool:
-    """Returns True if a service is a task that exits when done, and False if it is a daemon, removed or masked."""
-    load, kind, restart, file_state = await manager.get_all(
-        path, "Unit.LoadState", "Service.Type", "Service.Restart", "Unit.UnitFileState"
-    )
-    if load in ("not-found", "masked"):
-        return False
-    is_plain_command = kind in ("simple", "exec", "idle") and restart == "no" and file_state != "enabled"
-    return bool(kind == "oneshot" or is_plain_command)
 
 
 async def _logged_runs(

@@ -11,18 +11,24 @@ import contextlib
 import logging
 import os
 import re
+from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
 from agent.host.log_query import LogQuery
+from agent.host.services.restart_loops import CRASHES_KEPT, Crash, repeated_crashes
 from agent.host.services.service import CRASH_SHOWN_MS, UNKNOWN_CRASH_REASON, unit_reason
 from agent.host.services.systemd.journalctl import (
+    LOOKUP_TIMEOUT_S,
     MESSAGE_TIMEOUT_S,
     JournalLine,
+    Lookups,
     failure_line,
     read_journal,
     with_message,
 )
 from agent.host.services.systemd.systemd_dbus import Bus, SystemdConnection, runtime_folder
+from agent.host.services.systemd.unit_details import UNSET_US
 from agent.process.event_log import wall_ms
 from agent.process.system.cause_line import LINES_READ
 from agent.process.system.path_calls import call_on_path
@@ -30,6 +36,7 @@ from agent.spec.unit_names import SUFFIX
 from discovery.error_log import log_and_ignore
 from discovery.errors import Refused
 from discovery.text import os_text
+from discovery.time_units import HOUR_MS
 
 logger = logging.getLogger(__name__)
 
@@ -39,35 +46,81 @@ _RESULT = re.compile(rf"{_FAILED} '([a-z-]+)'")
 _EXIT = re.compile(r"Main process exited, code=(exited|killed|dumped), status=(\d+)")
 _RUNTIME_LIMIT = "Service reached runtime time limit"
 RUNTIME_LIMIT_REASON = "reached its RuntimeMaxSec="
+_KILL_RESULTS = ("signal", "core-dump", "oom-kill", "watchdog")
 _EXIT_CODES = {"exited": 1, "killed": 2, "dumped": 3}
 
 
+class _History(NamedTuple):
+    """A service's crashes in the hour before one of its starts."""
+
+    reason: str | None = None
+    """Reason of the last crash; None if there was none."""
+    has_just_crashed: bool = False
+    crashes: tuple[Crash, ...] = ()
+
+
+class _Restart(NamedTuple):
+    """An automatic restart, with the unit's restart count and its `RestartSec=`."""
+
+    started_ms: int
+    count: int
+    delay_ms: int
+    has_runtime_limit: bool
+
+
+_UNREAD = _History(UNKNOWN_CRASH_REASON, has_just_crashed=True)
+
+
 class UnitCrashes:
-    """Finds the crashes of one host's services. The journal is read once for each restart."""
+    """Finds the crashes of one systemd instance's services. The journal is read once for each restart."""
 
     def __init__(self) -> None:
-        self._reasons: dict[Bus, dict[tuple[str, int], str | None]] = {}
-        """Reason of the crash that preceded each recent start, by (service, start time); None if there was no crash."""
+        self._starts: dict[tuple[str, int], _Restart | None] = {}
+        """The starts of the last minute, by (service, start time); None if the start was no automatic restart."""
+        self._restarted_ms: dict[str, int] = {}
+        """Time of each service's last start, if that was an automatic restart within the last hour."""
+        self._histories = Lookups[_History]()
 
     async def recent(self, manager: SystemdConnection) -> dict[str, str]:
         """Returns the reason for each service that systemd restarted after a crash within the last minute."""
-        cached = self._reasons.get(manager.bus, {})
-        last_reasons = {name: reason for (name, _), reason in cached.items()}
-        reasons = {}
-        for start in await call_on_path("the folder of systemd's units", lambda: recent_starts(manager.bus)):
-            try:
-                reasons[start] = cached[start] if start in cached else await _crash_before(manager, *start)
-            except TimeoutError:
-                # A slow journal must not hide a crash loop, so assume that this exit was like the previous exit.
-                name, _ = start
-                logger.debug("%s restarted, but reading its journal timed out", name)
-                reasons[start] = last_reasons.get(name, UNKNOWN_CRASH_REASON)
-        self._reasons[manager.bus] = reasons
-        return {name: reason for (name, _), reason in reasons.items() if reason is not None}
+        starts = await call_on_path("the folder of systemd's units", lambda: recent_starts(manager.bus))
+        histories = await asyncio.gather(*(self._history_before(manager, *start) for start in starts))
+        self._starts = {start: self._starts[start] for start in starts if start in self._starts}
+        self._restarted_ms = {
+            name: at_ms for name, at_ms in self._restarted_ms.items() if wall_ms() - at_ms < HOUR_MS
+        }
+        return {
+            name: history.reason
+            for (name, _), history in zip(starts, histories, strict=True)
+            if history.has_just_crashed and history.reason is not None
+        }
 
-    def started(self, bus: Bus) -> list[str]:
+    def repeated(self) -> dict[str, tuple[int, str | None]]:
+        """Returns (number of crashes, last reason) for each service that should alert because of repeated crashes."""
+        repeated = {}
+        for name in self._restarted_ms:
+            history = self._histories.latest(name) or _History()
+            if count := repeated_crashes(history.crashes, wall_ms()):
+                repeated[name] = count, history.reason
+        return repeated
+
+    def started(self) -> list[str]:
         """Returns the names of the services that had started within the minute before the last poll."""
-        return [name for name, _ in self._reasons.get(bus, {})]
+        return [name for name, _ in self._starts]
+
+    async def _history_before(self, manager: SystemdConnection, name: str, started_ms: int) -> _History:
+        if (name, started_ms) not in self._starts:
+            self._starts[name, started_ms] = await _read_restart(manager, name, started_ms)
+        restart = self._starts[name, started_ms]
+        if restart is None:
+            self._restarted_ms.pop(name, None)
+            return _History()
+        self._restarted_ms[name] = started_ms
+        history = await self._histories.get(
+            name, started_ms, partial(_read_history, manager.bus, name, restart)
+        )
+        # A slow journal must not hide a crash loop, so assume that this exit was like the previous exit.
+        return history or self._histories.latest(name) or _UNREAD
 
 
 def _units_folder(*, own: bool) -> Path:
@@ -115,17 +168,54 @@ def recent_starts(bus: Bus) -> list[tuple[str, int]]:
     return starts
 
 
-async def _crash_before(manager: SystemdConnection, name: str, started_ms: int) -> str | None:
-    """Returns why a service crashed before its start at `started_ms`; None after a clean exit or a manual start."""
+async def _read_restart(manager: SystemdConnection, name: str, started_ms: int) -> _Restart | None:
+    """Returns None if a service's last start was no automatic restart."""
     with log_and_ignore(logger, "reading a unit's restart count", Refused):
-        (restarts,) = await manager.get_all(await manager.load_unit(name), "Service.NRestarts")
-        if restarts:
-            reason = await last_crash(
-                name, started_ms - CRASH_SHOWN_MS, own=manager.bus.own, uid=manager.bus.uid
-            )
-            # With Restart=, RuntimeMaxSec= is the usual way to restart a service regularly.
-            return None if reason == RUNTIME_LIMIT_REASON else reason
+        path = await manager.load_unit(name)
+        (count,) = await manager.get_all(path, "Service.NRestarts")
+        if count:
+            delay_us, limit_us = await manager.get_all(path, "Service.RestartUSec", "Service.RuntimeMaxUSec")
+            return _Restart(started_ms, count, delay_us // 1000, 0 < limit_us < UNSET_US)
     return None
+
+
+async def _read_history(bus: Bus, name: str, restart: _Restart) -> _History:
+    """Reads the crashes before an automatic restart from the journal. Finds none if the journal may not be read."""
+    read = partial(_read_lines, name, own=bus.own, uid=bus.uid)
+    # Each restart follows one exit, so any further failures are from before the last manual start.
+    limit = min(restart.count, CRASHES_KEPT)
+    since_ms = restart.started_ms - restart.delay_ms - HOUR_MS
+    try:
+        async with asyncio.timeout(LOOKUP_TIMEOUT_S):
+            crashes = _parse_crashes(await read(LogQuery(limit, since_ms=since_ms, text=_FAILED)), restart)
+            if not crashes:
+                return _History()
+            reason = crash_reason(await read(LogQuery(LINES_READ, until_ms=crashes[-1].at_ms)))
+    except TimeoutError:
+        logger.debug("%s restarted, but reading its journal timed out", name)
+        return _UNREAD
+    except Refused as error:
+        logger.debug("can't read the crashes of %s: %s", name, error.code)
+        return _History()
+    return _History(reason, crashes[-1].at_ms >= restart.started_ms - CRASH_SHOWN_MS, crashes)
+
+
+def _parse_crashes(failures: list[JournalLine], restart: _Restart) -> tuple[Crash, ...]:
+    """Converts systemd's messages about a service's failures, oldest first, to crashes."""
+    crashes: list[Crash] = []
+    for line in failures:
+        result = _RESULT.search(line.line)
+        if line.by != "systemd" or line.at_ms is None or result is None:
+            continue
+        if result[1] == "timeout" and restart.has_runtime_limit:
+            continue  # With Restart=, RuntimeMaxSec= is the usual way to restart a service regularly.
+        run_started_ms = crashes[-1].at_ms + restart.delay_ms if crashes else 0
+        crashes.append(Crash(line.at_ms, line.at_ms - run_started_ms, result[1] in _KILL_RESULTS))
+    return tuple(crashes)
+
+
+async def _read_lines(name: str, query: LogQuery, *, own: bool, uid: int | None) -> list[JournalLine]:
+    return [line async for line in read_journal(name, query, own=own, uid=uid)]
 
 
 async def last_crash(name: str, since_ms: int, *, own: bool, uid: int | None = None) -> str | None:
@@ -133,10 +223,7 @@ async def last_crash(name: str, since_ms: int, *, own: bool, uid: int | None = N
 
     Returns None if the journal shows no crash or may not be read. Raises TimeoutError if the journal is slow.
     """
-
-    async def read(query: LogQuery) -> list[JournalLine]:
-        return [line async for line in read_journal(name, query, own=own, uid=uid)]
-
+    read = partial(_read_lines, name, own=own, uid=uid)
     with log_and_ignore(logger, "reading a crash from the journal", Refused):
         async with asyncio.timeout(MESSAGE_TIMEOUT_S):
             for failure in await read(LogQuery(1, since_ms=since_ms, text=_FAILED)):

@@ -19,7 +19,7 @@ from typing import Literal, NamedTuple
 
 import msgspec
 
-from agent.host.services.systemd.journalctl import read_entries
+from agent.host.services.systemd.journalctl import LOOKUP_TIMEOUT_S, Lookups, read_entries
 from agent.host.services.systemd.systemd_dbus import Bus, SystemdConnection
 from discovery.errors import Refused
 
@@ -27,18 +27,14 @@ logger = logging.getLogger(__name__)
 
 Cause = Literal["requested", "itself", "unknown"]
 
-JOURNAL_TIMEOUT_S = 2.0
 JOURNAL_ENTRIES = 50
 SETTLED_US = 5_000_000
 """Time after which systemd's messages about a state change have reached the journal."""
-SLOW_JOURNAL_US = 120_000_000
-"""Time after a service's exit during which reading the journal is retried after a timeout."""
 SAME_MOMENT_US = 1_000_000
 SAME_TRANSACTION_US = 5_000_000
 """Maximum time between two state changes that are attributed to the same stop."""
 LONG_RESTART_DELAY_US = 60_000_000
 """Minimum `RestartSec=` at which a service that waits for its restart counts as down, or as a periodic task."""
-CACHED_CAUSES_MAX = 1000
 SIGTERM_STATUS = 143
 TERMINATING_SIGNALS = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM, signal.SIGPIPE)
 """Signals that systemd counts as a clean exit of a daemon."""
@@ -137,38 +133,23 @@ def cause_from_timestamps(unit: UnitSnapshot) -> Cause:
     return "requested"
 
 
-class UnitExitCauses:
+class UnitExitCauses(Lookups[Cause]):
     """Determines whether services were stopped on request or exited by themselves, and caches the result per exit."""
-
-    def __init__(self) -> None:
-        self._causes: dict[tuple[Bus, str, int], Cause] = {}
 
     async def cause(self, bus: Bus, name: str, unit: UnitSnapshot) -> Cause | None:
         """Returns why a service ended. Returns None if the cause is unknown so far, but may still appear in the
         journal.
         """
-        key = (bus, name, unit.changed_us)
-        if key in self._causes:
-            return self._causes[key]
 
-        age_us = monotonic_us() - unit.changed_us
-        try:
-            cause = cause_from_journal(unit, await read_manager_entries(bus, name))
-            is_final = age_us >= SETTLED_US
-        except TimeoutError:
-            logger.debug("%s ended, but reading its journal timed out", name)
-            cause = "unknown"
-            is_final = age_us >= SLOW_JOURNAL_US
-        if cause == "unknown":
-            cause = cause_from_timestamps(unit)
+        async def read() -> Cause:
+            return cause_from_journal(unit, await read_manager_entries(bus, name))
+
+        is_settled = monotonic_us() - unit.changed_us >= SETTLED_US
+        logged = await self.get(name, (unit.changed_us, is_settled), read)
+        cause = cause_from_timestamps(unit) if logged is None or logged == "unknown" else logged
         logger.debug("cause of the end of %s: %s", name, cause)
-
-        if not is_final:
-            return None if cause == "unknown" else cause
-        if len(self._causes) >= CACHED_CAUSES_MAX:
-            del self._causes[next(iter(self._causes))]
-        self._causes[key] = cause
-        return cause
+        is_final = is_settled and logged is not None
+        return None if cause == "unknown" and not is_final else cause
 
     async def crashed_before_stop(self, manager: SystemdConnection, name: str, path: str) -> bool:
         """Returns True if the main process of a failed service exited uncleanly, although no stop was requested.
@@ -200,16 +181,16 @@ class UnitExitCauses:
 
 
 async def read_manager_entries(bus: Bus, name: str) -> list[ManagerEntry]:
-    """Returns systemd's last entries about a unit in this boot; empty if the journal is unreadable. May time out."""
+    """Returns systemd's last entries about a unit in this boot; empty if the journal is unreadable."""
     uid = os.geteuid() if bus.uid is None else bus.uid
     matches = [f"USER_UNIT={name}", f"_UID={uid}"] if bus.own else [f"UNIT={name}", "_PID=1"]
     lines = read_entries(("JOB_TYPE", "PRIORITY"), ["--boot", f"--lines={JOURNAL_ENTRIES}", *matches])
-    async with asyncio.timeout(JOURNAL_TIMEOUT_S), contextlib.aclosing(lines):
-        try:
+    try:
+        async with asyncio.timeout(LOOKUP_TIMEOUT_S), contextlib.aclosing(lines):
             return [msgspec.json.decode(raw, type=ManagerEntry, strict=False) async for raw in lines if raw]
-        except (OSError, Refused, msgspec.DecodeError) as error:
-            logger.debug("can't read the journal of %s: %s", name, type(error).__name__)
-            return []
+    except (OSError, Refused, msgspec.DecodeError) as error:
+        logger.debug("can't read the journal of %s: %s", name, type(error).__name__)
+        return []
 
 
 async def dependency_names(manager: SystemdConnection, path: str, *properties: str) -> list[str]:

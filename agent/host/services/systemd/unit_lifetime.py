@@ -63,6 +63,17 @@ async def read_lifetime(manager: SystemdConnection, name: str, path: str) -> Lif
     return "may_exit" if bus_name else "long_running"
 
 
+async def runs_to_completion(manager: SystemdConnection, path: str) -> bool:
+    """Returns True if a service is a task that exits when done, and False if it is a daemon, removed or masked."""
+    load, kind, restart, file_state = await manager.get_all(
+        path, "Unit.LoadState", "Service.Type", "Service.Restart", "Unit.UnitFileState"
+    )
+    if load in ("not-found", "masked"):
+        return False
+    is_plain_command = kind in ("simple", "exec", "idle") and restart == "no" and file_state != "enabled"
+    return bool(kind == "oneshot" or is_plain_command)
+
+
 async def is_lost_at_reboot(manager: SystemdConnection, name: str, path: str) -> bool:
     """Returns True if a long-running service that isn't enabled would stay down after a reboot.
 

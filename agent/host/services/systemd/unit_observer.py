@@ -6,7 +6,14 @@ import itertools
 import logging
 from os import CLD_EXITED
 
-from agent.host.services.expectations import EXPECTED_AFTER_MS, Boot, Observation, Status, TrackedService
+from agent.host.services.expectations import (
+    EXPECTED_AFTER_MS,
+    RESUME_WITHIN_MS,
+    Boot,
+    Observation,
+    Status,
+    TrackedService,
+)
 from agent.host.services.service import signal_text, unit_reason, unit_state
 from agent.host.services.systemd.journalctl import with_message
 from agent.host.services.systemd.systemd_dbus import SystemdConnection
@@ -87,6 +94,10 @@ class UnitObserver:
         if unit.result == "exec-condition" or await has_unmet_condition(self._manager, path):
             return Observation("released")
         if self._is_stop_classified(unit, tracked):
+            if tracked.note and not tracked.is_expected and await self._is_left_down(path, unit):
+                reason = f"down for over an hour: {tracked.note}"
+                run_ms = (unit.stopping_us - unit.ready_us) // 1000
+                return Observation("ended", run_ms, reason, stopped_us=tracked.stopped_us)
             # An earlier poll classified this stop. Only a service that lost a dependency is still expected then.
             status: Status = "stranded" if tracked.is_expected else "stopped"
             return _down_observation(tracked.stopped_us, status, tracked.missing or tracked.note)
@@ -115,6 +126,16 @@ class UnitObserver:
         if not tracked.is_established:
             return Observation("released")
         return _down_observation(unit.changed_us, "noted", UNKNOWN_INTENT)
+
+    async def _is_left_down(self, path: str, unit: UnitSnapshot) -> bool:
+        """Returns True if a service has been down for an hour, and no stopped dependency explains that any longer."""
+        if (monotonic_us() - unit.changed_us) // 1000 < RESUME_WITHIN_MS:
+            return False
+        dependency = await stopped_dependency(self._manager, path, unit)
+        if dependency is None:
+            return await inactive_dependency(self._manager, path) is None
+        (active,) = await self._manager.get_all(await self._manager.load_unit(dependency), "Unit.ActiveState")
+        return bool(active == "active")
 
     def _is_stop_classified(self, unit: UnitSnapshot, tracked: TrackedService) -> bool:
         """Returns True if an earlier poll has classified a service's last stop, and the service hasn't started since."""

@@ -45,6 +45,13 @@ _STATE_PROPERTIES = (
 RESULT_PROPERTIES = ("Service.Result", "Service.ExecMainStatus", "Service.ExecMainCode")
 
 
+def brief_row(unit: UnitRow, wanted_as: str | None = None) -> Service:
+    """Returns a row with only the name and state of a unit, which takes no further request."""
+    state = unit_state(unit.active, unit.sub)
+    is_down = state in ("failed", "restarting")
+    return Service(name=unit.name, kind="unit", state=state, wanted_as=wanted_as, bad=is_down)
+
+
 class UnitDescriber:
     """Converts loaded systemd units to service rows, with the journal's explanation for each failure."""
 
@@ -52,19 +59,16 @@ class UnitDescriber:
         self.failure_messages = failure_messages
         self.ends = UnitExitCauses()
 
+    def is_pending(self, name: str) -> bool:
+        """Returns True while the journal is being searched for the cause of a unit's exit."""
+        return self.failure_messages.is_pending(name) or self.ends.is_pending(name)
+
     async def describe(self, manager: SystemdConnection, unit: UnitRow, wanted_as: str | None) -> Service:
         """Returns the service row of a loaded unit, with only its name and state if the unit disappears meanwhile.
 
         `wanted_as` names the daemon in the spec that manages the unit, if any.
         """
-        state = unit_state(unit.active, unit.sub)
-        row = Service(
-            name=unit.name,
-            kind="unit",
-            state=state,
-            wanted_as=wanted_as,
-            bad=state in ("failed", "restarting"),
-        )
+        row = brief_row(unit, wanted_as)
         with log_and_ignore(logger, "describing a unit", Refused):
             if unit.name.endswith(SUFFIX):
                 return await self._describe_service(manager, unit, row)

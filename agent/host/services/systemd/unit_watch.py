@@ -1,4 +1,4 @@
-"""Detects problems that systemd doesn't report as failures: services that exited unexpectedly, and restart loops."""
+"""Detects problems that systemd doesn't report as failures: unexpected exits, restart loops and hung timer jobs."""
 
 from __future__ import annotations
 
@@ -19,12 +19,14 @@ from agent.host.services.expectations import (
     with_verdict,
 )
 from agent.host.services.restart_loops import LOOP_REASON, RestartLoops, Run
-from agent.host.services.service import Service
+from agent.host.services.service import Service, State
 from agent.host.services.systemd.journalctl import with_message
 from agent.host.services.systemd.systemd_dbus import ROOT, SystemdConnection, UnitRow
+from agent.host.services.systemd.timer_watch import TimerWatch
 from agent.host.services.systemd.unit_ends import LONG_RESTART_DELAY_US, monotonic_us
 from agent.host.services.systemd.unit_lifetime import TEMPORARY_UNITS
 from agent.host.services.systemd.unit_rows import UnitDescriber
+from agent.host.services.systemd.unit_sweep import REVISITS_MAX, Sweep
 from agent.process.process_id import boot_id
 from discovery.errors import Refused
 
@@ -49,13 +51,15 @@ class UnitWatch:
         self._describer = describer
         self._loops = RestartLoops()
         self._looping: dict[str, Run] = {}
+        self._timers = TimerWatch()
+        self._sweep = Sweep[str]()
         self._lock = asyncio.Lock()
         self._due_us = inf
 
     @property
     def is_due(self) -> bool:
         """True if the services should be polled now, even if no unit has started or stopped."""
-        return monotonic_us() >= self._due_us
+        return monotonic_us() >= self._due_us or self._timers.has_running_jobs
 
     async def apply(
         self,
@@ -68,27 +72,33 @@ class UnitWatch:
         """Polls systemd, and returns `rows` plus the units with problems that systemd doesn't report as failures.
 
         Examples are an unexpected exit and a restart loop. `started` names the services that started within the last
-        minute. `with_notes` also looks for stopped timers, hanging timer-driven services and failed reloads, which
-        costs one request per unit.
+        minute. `with_notes` also looks for failed reloads, which costs one request per unit.
         """
         async with self._lock:
             await self._poll(manager, started)
-        verdicts = self._expectations.verdicts(self._source)
+            await self._timers.poll(manager, monotonic_us())
+        verdicts = self._timers.verdicts | self._expectations.verdicts(self._source)
         if with_notes:
             from agent.host.services.systemd.unit_notes import read_notes  # an idle agent doesn't need it
 
-            for name, note in (await read_notes(manager, monotonic_us())).items():
+            for name, note in (await read_notes(manager)).items():
                 verdicts.setdefault(name, Verdict(is_missing=False, reason=note))
 
         rows_by_name = {row.name: row for row in rows}
+        described_count = 0
         for name in sorted({*verdicts, *self._looping}):
-            row = rows_by_name.get(name)
-            if row is not None and row.wanted_as is not None:
+            state: State = "restarting" if name in self._looping else "stopped"
+            row = rows_by_name.get(name) or Service(name=name, kind="unit", state=state)
+            if row.wanted_as is not None:
                 continue
-            if row is None or row.state == "stopped":  # a list has few details of inactive units
-                aliases = () if row is None else row.aliases
-                row = msgspec.structs.replace(await self._describe(manager, name), aliases=aliases)
+            has_few_details = name not in rows_by_name or row.state == "stopped"
+            if has_few_details and described_count < REVISITS_MAX:
+                described_count += 1
+                row = msgspec.structs.replace(await self._describe(manager, name), aliases=row.aliases)
             rows_by_name[name] = with_verdict(await self._with_loop(manager, row), verdicts.get(name))
+        for name, reason in self._timers.hung_jobs().items():
+            row = rows_by_name.get(name) or Service(name=name, kind="unit", state="running")
+            rows_by_name[name] = _as_hung(row, reason)
         return list(rows_by_name.values())
 
     async def _describe(self, manager: SystemdConnection, name: str) -> Service:
@@ -98,8 +108,10 @@ class UnitWatch:
 
     async def _with_loop(self, manager: SystemdConnection, row: Service) -> Service:
         run = self._looping.get(row.name)
-        if run is None or row.bad:
+        if run is None:
             return row
+        if row.bad:
+            return msgspec.structs.replace(row, is_looping=True)
         messages = self._describer.failure_messages
         message = await messages.message_of(row.name, run.started_ms, own=manager.bus.own)
         return msgspec.structs.replace(
@@ -155,11 +167,15 @@ class UnitWatch:
         remembered = self._expectations.remembered(self._source)
         names = [name for name in remembered if name not in running]
         if not names:
+            self._sweep = Sweep()
             return {}
         from agent.host.services.systemd.unit_observer import UnitObserver  # an idle agent doesn't need it
 
         observer = UnitObserver(manager, self._describer, boot)
-        return {name: await observer.observe(name, remembered[name]) for name in names}
+        observations = dict.fromkeys(names, Observation("unknown"))
+        for name in self._sweep.due(names):
+            observations[name] = await observer.observe(name, remembered[name])
+        return observations
 
     def _schedule_next_poll(self, observations: Mapping[str, Observation]) -> None:
         """Sets the time of the next poll.
@@ -217,6 +233,12 @@ class UnitWatch:
             has_ended=is_between_runs,
             is_expected=self._is_expected(name),
         )
+
+
+def _as_hung(row: Service, reason: str) -> Service:
+    return msgspec.structs.replace(
+        row, state="failed", health="unhealthy", reason=reason, bad=True, is_unreliable=True
+    )
 
 
 async def _read_uptime_ms(manager: SystemdConnection, unit: UnitRow) -> int:

@@ -32,10 +32,14 @@ class UserConnection:
         self._lock = asyncio.Lock()
         self._serial = 0
 
+    @property
+    def connected(self) -> bool:
+        return not self._writer.is_closing()
+
     async def call(self, message: Message) -> Message:
         """Returns the response to a method call. Raises EOFError or OSError."""
         async with self._lock:
-            if self._writer.is_closing():
+            if not self.connected:
                 raise EOFError
             self._serial += 1
             message.serial = self._serial

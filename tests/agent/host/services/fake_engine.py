@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import time
 from collections.abc import AsyncIterator
 from datetime import UTC, datetime
 from pathlib import Path
@@ -16,7 +17,7 @@ ID = "ab" * 32
 
 
 def now() -> str:
-    return datetime.now(UTC).isoformat().replace("+00:00", "Z")
+    return datetime.fromtimestamp(time.time(), UTC).isoformat().replace("+00:00", "Z")
 
 
 class FakeEngine:
@@ -29,6 +30,7 @@ class FakeEngine:
         }  # fmt: skip
         self.status_text = ""
         """Text in the list of containers, such as `Up 3 hours`."""
+        self.created: str | None = None
         self.policy = "no"
         self.restarts = 0
         self.labels: dict[str, str] = {}
@@ -57,6 +59,7 @@ class FakeEngine:
         event = {
             "Type": "container",
             "Action": action,
+            "timeNano": time.time_ns(),
             "Actor": {"Attributes": {"name": "box", **attributes}},
         }
         self.past_events.append(event)
@@ -75,6 +78,7 @@ class FakeEngine:
         return {
             "Id": ID,
             "Name": "/box",
+            "Created": self.created,
             "State": self.state,
             "RestartCount": self.restarts,
             "HostConfig": policy,
@@ -137,12 +141,12 @@ class FakeEngine:
             elif self.state["Status"] == "paused":
                 status, body = "500 Error", b'{"message":"box is paused"}'
             else:
-                await self._carry_out(verb)
+                await self.carry_out(verb)
         else:
             status, body = "404 Not Found", b'{"cause":"no such container","message":"no such container"}'
         writer.write(f"HTTP/1.1 {status}\r\n{header}Content-Length: {len(body)}\r\n\r\n".encode() + body)
 
-    async def _carry_out(self, verb: str) -> None:
+    async def carry_out(self, verb: str) -> None:
         if verb in ("stop", "restart"):
             self.tell("kill", signal="15")
             await self.may_stop.wait()

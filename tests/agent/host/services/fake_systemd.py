@@ -8,6 +8,7 @@ import signal
 import subprocess
 from collections.abc import AsyncIterator
 from fnmatch import fnmatch
+from functools import cache
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote
@@ -30,6 +31,7 @@ SIGNATURES = {
 }
 
 
+@cache
 def escape_unit_name(name: str) -> str:
     """Last part of a unit's object path: everything but ASCII letters and digits becomes `_` and two hex digits."""
     plain = (chr(byte) if chr(byte).isalnum() and byte < 128 else f"_{byte:02x}" for byte in name.encode())
@@ -42,6 +44,8 @@ class FakeSystemd:
 
     def __init__(self) -> None:
         self.units: dict[str, dict[str, Any]] = {}
+        self._names: dict[str, str] = {}
+        """Name of each unit, by the last part of its object path."""
         self.asked: list[tuple[str, str]] = []
         self.fails: set[str] = set()
         """Names of services that fail when they are started."""
@@ -52,7 +56,10 @@ class FakeSystemd:
         self.manager: dict[str, Any] = {"SystemState": "running", "UserspaceTimestampMonotonic": 1}
 
     def add(self, name: str, active: str = "active", **more: Any) -> None:
-        sub = {"inactive": "dead", "failed": "failed"}.get(active, "running")
+        sub = {"inactive": "dead", "failed": "failed"}.get(
+            active, "waiting" if ".timer" in name else "running"
+        )
+        self._names[escape_unit_name(name)] = name
         self.units[name] = {
             "Id": name, "Names": [name], "LoadState": "loaded", "ActiveState": active, "SubState": sub,
             "FragmentPath": f"/lib/systemd/system/{name}", "UnitFileState": "enabled", "Result": "success",
@@ -65,6 +72,7 @@ class FakeSystemd:
                for key, value in {"TimestampMonotonic": 1, "Result": True, "s": []}.items()},
             "StopWhenUnneeded": False, "InactiveEnterTimestamp": 0, "Accept": False,
             "ReloadResult": "success", "RemainAfterExit": False, "RestartUSec": 100_000,
+            "RuntimeMaxUSec": 2**64 - 1, "CPUUsageNSec": 0,
             "InvocationID": b"", "Restart": "no", "StateChangeTimestamp": 0,
             "Requires": [], "Requisite": [], "BindsTo": [], "PartOf": [], "StopPropagatedFrom": [], "After": [],
             **{f"{event}TimestampMonotonic": 0
@@ -109,12 +117,13 @@ class FakeSystemd:
         body = list(call.body)
         if call.interface == MANAGER and body and isinstance(body[0], str):
             body[0] = next((name for name, unit in self.units.items() if body[0] in unit["Names"]), body[0])
-        printed = self._answer(call.member or "", call.path or "", body)
+        printed = self.reply(call.member or "", call.path or "", body)
         if printed is None:
             return Message.new_error(call, f"{NAME}.NoSuchUnit", "Unit not loaded.")
         return Message.new_method_return(call, *printed)
 
-    def _answer(self, member: str, path: str, body: list[Any]) -> tuple[str, list[Any]] | None:
+    def reply(self, member: str, path: str, body: list[Any]) -> tuple[str, list[Any]] | None:
+        """Returns (signature, body) of the response to a call; None for an unknown unit."""
         verbs = {"StartUnit": "start", "StopUnit": "stop", "RestartUnit": "restart"}
         if member in verbs:
             return None if body[0] not in self.units else ("o", list(self._job(verbs[member], body[0])))
@@ -125,10 +134,9 @@ class FakeSystemd:
                 self.add(body[0], "inactive", LoadState="not-found")
             return "o", [f"{ROOT}/unit/{escape_unit_name(body[0])}"]
         if member == "Get":
-            units = (u for n, u in self.units.items() if path.endswith(f"/{escape_unit_name(n)}"))
-            unit = self.manager if path == ROOT else next(units)
+            unit = self.manager if path == ROOT else self.units[self._names[path.rpartition("/")[2]]]
             value = unit[body[1]]
-            time = "t" if "Timestamp" in body[1] or "USec" in body[1] else None
+            time = "t" if "Timestamp" in body[1] or body[1].endswith("NSec") or "USec" in body[1] else None
             return "v", [Variant(time or SIGNATURES.get(body[1]) or TYPES[type(value)], value)]
         if member == "ListUnitsByPatterns":
             rows = [

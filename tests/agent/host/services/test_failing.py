@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from agent.core.lists.daemons import PAUSED_REASON
 from agent.host.services.failing import FailingServices
 from agent.host.services.service import Service
 
@@ -109,3 +110,11 @@ def test_crash_loop_is_recovering_once_its_next_crash_is_overdue_or_it_is_no_lon
     (row,) = services.evaluate([unit(state="running", restarts=3, since_ms=10_500)], 25.0)
     assert row.failing and row.recovering
     assert services.evaluate([], 30.0)[0].recovering
+
+
+@pytest.mark.parametrize("enabled", [True, False])
+def test_pause_is_failing_after_an_hour_if_the_service_starts_at_boot(enabled: bool) -> None:
+    services = FailingServices()
+    row = unit("db", kind="container", state="running", bad=False, note=PAUSED_REASON, enabled=enabled)
+    failing_s = [now_s for now_s in range(0, 3700, 30) if services.evaluate([row], now_s)[0].failing]
+    assert failing_s == [3600, 3630, 3660, 3690] * enabled

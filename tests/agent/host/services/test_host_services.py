@@ -11,6 +11,8 @@ from unittest.mock import AsyncMock
 
 import pytest
 
+from agent.core.lists.listing import Listing, Report
+from agent.core.lists.services import with_services
 from agent.core.ops.op_args import Service
 from agent.host.log_query import LogQuery
 from agent.host.services.failed_services import FailedServices
@@ -215,3 +217,28 @@ def test_stop_warns_that_a_check_will_alert(
     monkeypatch.setattr(host, "_control_unit", AsyncMock(return_value=("done", "stopped", None)))
     _, _, reason = asyncio.run(host.control(verb, FoundService("unit", "nginx.service")))
     assert ("port 80 will alert" in str(reason)) == warns
+
+
+@pytest.mark.parametrize(
+    ("run_ms", "reason", "is_failing"),
+    [
+        (180_000, "exit status 1", True),
+        (500, "killed by SIGKILL", True),
+        (500, "exit status 1", False),
+        (180_000, "it ended; restarted by systemd or its container engine", False),
+    ],
+)
+def test_daemon_that_has_crashed_three_times_within_an_hour_is_failing(
+    run_ms: int, reason: str, is_failing: bool
+) -> None:
+    daemon = {"name": "web", "node_id": "n1", "state": "running", "restarts": 3, "age_ms": 90_000}
+    services = HostServices(
+        {"node": "web-1", "node_id": "n1"},
+        daemons=lambda: [daemon],
+        adopted=dict,
+        stopped_by=lambda name: None,
+        crashes=lambda name: [(90_000 + number * run_ms, run_ms, reason) for number in (2, 1, 0)],
+    )
+    (row,) = with_services(Listing(rows=[daemon]), services.brief(Report([])).rows).rows
+    assert bool(row.get("failing")) == is_failing
+    assert row.get("reason") == (f"crashed 3 times within an hour: {reason}" if is_failing else None)

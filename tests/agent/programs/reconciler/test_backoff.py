@@ -177,3 +177,12 @@ def test_restart_all_does_not_end_the_backoff_of_a_crash_loop() -> None:
     node.admin("restart_all_daemons")
     asked = [action for at_ms in range(5500, 305_000, 10_000) for action in node.tick(at_ms)]
     assert asked == [backoff("web", 305_000)]
+
+
+def test_crashes_are_remembered_across_long_runs_until_an_operator_restarts_the_daemon() -> None:
+    node = SimulatedNode().want("web")
+    for at_ms in (200_000, 400_000):
+        crash(node, at_ms, run_ms=180_000)
+    assert node.state.daemons["web"].crashes == ((200_000, 180_000, ""), (400_000, 180_000, ""))
+    node.admin("restart_daemon", daemon="web")
+    assert node.state.daemons["web"].crashes == ()

@@ -17,7 +17,7 @@ from agent.host.services.guests.guest import Guest, GuestState, GuestType, Stop
 from agent.host.services.guests.guest_files import running_lxc_folders
 from agent.host.services.guests.proxmox.cluster_files import ClusterFiles, ClusterState
 from agent.host.services.guests.proxmox.cluster_formats import GuestConfig, Placement, Sample
-from agent.host.services.guests.proxmox.stop_causes import Downtime, find_stop, running_task
+from agent.host.services.guests.proxmox.stop_causes import Downtime, find_stop, locking_task, running_task
 from agent.host.services.guests.proxmox.task_log import TaskLog
 from agent.host.services.guests.proxmox.vm_processes import VmProcess, find_vm_process
 from agent.process.machine import machine
@@ -80,6 +80,8 @@ class _Tracked(msgspec.Struct):
     """State of one guest that is kept between polls. Both `run` and `downtime` are None before the first poll."""
 
     config: GuestConfig = GuestConfig()
+    is_leaving: bool = False
+    """True if the guest's file has gone, because the guest is moving to another node. The next poll shows where."""
     run: _Run | None = None
     downtime: Downtime | None = None
 
@@ -113,7 +115,7 @@ class Proxmox:
 
         listed = {id_: each for id_, each in self._tracked.items() if not each.config.is_template}
         # The tasks are read last, so that they include the request behind each stop that this poll has seen.
-        if any(each.run is None for each in listed.values()):
+        if any(each.run is None or each.config.lock for each in listed.values()):
             self._tasks.refresh()
         guests = [self._describe(id_, tracked, poll) for id_, tracked in listed.items()]
         _add_boot_delay(guests, cluster.boot_delay_s)
@@ -139,10 +141,10 @@ class Proxmox:
         previous = tracked.run
         run = self._current_run(guest_id, placement, tracked, poll)
         # A lock can be newer than the version in `.vmlist`, which was read before the guest's process.
-        needs_fresh_config = run is not previous or bool(tracked.config.lock)
+        needs_fresh_config = run is not previous or bool(tracked.config.lock) or tracked.is_leaving
         config = self._files.read_config(guest_id, placement, force=needs_fresh_config)
-        # Without its file, the guest is leaving this node. The next poll shows where it went.
-        tracked.config = config or replace(tracked.config, lock="migrate")
+        tracked.config = config or tracked.config
+        tracked.is_leaving = config is None
 
         if run is not None:
             _update_run(run, poll.samples.get(guest_id), poll)
@@ -197,21 +199,30 @@ class Proxmox:
             state="stopped",
             autostart=poll.cluster.ha_wants_running.get(guest_id, config.onboot),  # HA ignores `onboot`
             start_delay_ms=config.start_delay_s * 1000,
-            busy=config.lock or _HA_OPERATIONS.get(poll.cluster.ha_states.get(guest_id, ""), ""),
+            busy=self._operation(guest_id, tracked, poll),
             unit="" if is_vm else f"pve-container@{guest_id}.service",
             cgroup=f"qemu.slice/{guest_id}.scope" if is_vm else f"lxc/{guest_id}",
         )
         if tracked.run is not None:
             return _with_run(guest, tracked.run, poll)
         assert tracked.downtime is not None
-        return self._with_stop(guest, tracked.downtime, poll)
+        return self._with_stop(guest, config.lock, tracked.downtime, poll)
 
-    def _with_stop(self, guest: Guest, downtime: Downtime, poll: _Poll) -> Guest:
+    def _operation(self, guest_id: str, tracked: _Tracked, poll: _Poll) -> str:
+        """Returns the operation in progress on a guest; empty if there is none. A lock counts only while its task runs."""
+        if tracked.is_leaving:
+            return "migrate"
+        lock = tracked.config.lock
+        if lock and locking_task(self._tasks, guest_id, lock, poll.boot_s) is not None:
+            return lock
+        return _HA_OPERATIONS.get(poll.cluster.ha_states.get(guest_id, ""), "")
+
+    def _with_stop(self, guest: Guest, lock: str, downtime: Downtime, poll: _Poll) -> Guest:
         """Returns a stopped guest with the evidence for why it is down."""
         cluster = poll.cluster
         stop = find_stop(self._tasks, guest.id, downtime, poll.boot_s)
         is_requested = stop is not None and stop.cause == "requested"
-        if guest.busy == "suspended":  # this lock stays until the guest is started again
+        if lock == "suspended":  # this lock stays until the guest is started again
             return replace(
                 guest, busy="", stop=stop if is_requested else Stop("requested", reason="hibernated")
             )
@@ -228,6 +239,11 @@ class Proxmox:
         task = running_task(self._tasks, guest.id, poll.now_s, poll.boot_s)
         if task is not None and not guest.busy:
             return replace(guest, stop=stop, busy=task.action, busy_since_ms=task.start_s * 1000)
+        if lock and not guest.busy:
+            unlock = f"{'qm' if guest.type == 'vm' else 'pct'} unlock {guest.id}"
+            return replace(
+                guest, stop=stop, reason=f"a finished task has left the lock `{lock}`; run `{unlock}`"
+            )
         return replace(guest, stop=stop)
 
 

@@ -30,9 +30,16 @@ def running_task(log: TaskLog, guest_id: str, now_s: float, boot_s: float) -> Ta
     bulk_tasks = (task for task in log.tasks_of(BULK) if task.action != "backup")
     oldest_start_s = max(boot_s, now_s - TASK_MAX_S)
     for task in (*log.tasks_of(guest_id), *bulk_tasks):
-        if task.end_s is None and task.start_s >= oldest_start_s:
+        if task.end_s is None and task.start_s >= oldest_start_s and task.action != "change":
             return task
     return None
+
+
+def locking_task(log: TaskLog, guest_id: str, lock: str, boot_s: float) -> Task | None:
+    """Returns the unfinished task that may hold a guest's lock. A lock outlives a task that is killed or loses power."""
+    bulk_backups = (task for task in log.tasks_of(BULK) if task.action == lock == "backup")
+    tasks = (*log.tasks_of(guest_id), *bulk_backups)
+    return next((task for task in tasks if task.end_s is None and task.start_s >= int(boot_s)), None)
 
 
 def find_stop(log: TaskLog, guest_id: str, down: Downtime, boot_s: float) -> Stop | None:
@@ -58,7 +65,7 @@ def _deciding_task(log: TaskLog, guest_id: str, down: Downtime) -> Task | None:
     """Returns the guest's latest start or effective stop, unless the guest was seen running after that task."""
     oldest_end_s = int(max(down.first_seen_running_s, down.last_seen_running_s - STOP_LAG_S))
     for task in reversed(log.tasks_of(guest_id)):
-        if task.end_s is None or task.action == "backup":
+        if task.end_s is None or task.action in ("backup", "change"):
             continue
         if _is_slow_shutdown(log, task, down):
             return task

@@ -14,7 +14,7 @@ from agent.host.services.guests.guest_files import ParsedFiles
 
 logger = logging.getLogger(__name__)
 
-Action = Literal["start", "stop", "migration", "rollback", "backup", "removal"]
+Action = Literal["start", "stop", "migration", "rollback", "backup", "removal", "change"]
 _TYPES: dict[Action, tuple[str, ...]] = {
     # `hastart` only queues a request. The HA manager then runs `qmstart` or `vzstart`.
     "start": ("qmstart", "vzstart", "qmreboot", "vzreboot", "startall"),
@@ -23,6 +23,20 @@ _TYPES: dict[Action, tuple[str, ...]] = {
     "rollback": ("qmrollback", "vzrollback"),
     "backup": ("vzdump",),
     "removal": ("qmdestroy", "vzdestroy"),
+    # These lock a guest, but don't stop it.
+    "change": (
+        *(
+            "qmsnapshot",
+            "vzsnapshot",
+            "qmdelsnapshot",
+            "vzdelsnapshot",
+            "qmclone",
+            "vzclone",
+            "qmmove",
+            "move_volume",
+        ),
+        *("qmcreate", "vzcreate", "qmrestore", "vzrestore"),
+    ),
 }
 _ACTIONS = {type_: action for action, types in _TYPES.items() for type_ in types}
 _TASK = re.compile(
@@ -36,7 +50,7 @@ BULK = ""
 
 
 class Task(msgspec.Struct, frozen=True):
-    """Task that can start or stop a guest. Times are Unix times."""
+    """Task that can start, stop or lock a guest. Times are Unix times."""
 
     upid: str
     action: Action
@@ -53,7 +67,7 @@ class Task(msgspec.Struct, frozen=True):
 
 
 def parse_tasks(text: str) -> list[Task]:
-    """Parses the file `index` or `active`. Skips the tasks that never start or stop a guest, such as consoles."""
+    """Parses the file `index` or `active`. Skips the tasks that never start, stop or lock a guest, such as consoles."""
     tasks = []
     for match in _TASK.finditer(text):
         action = _ACTIONS.get(match["type"])

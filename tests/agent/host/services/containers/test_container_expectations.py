@@ -3,7 +3,7 @@
 import asyncio
 import itertools
 import socket
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta
 from unittest.mock import AsyncMock
 
 import pytest
@@ -24,14 +24,14 @@ from agent.host.services.containers.engine_sockets import EngineSockets
 from agent.host.services.expectations import Expectations
 from agent.host.services.failing import FailingServices
 from agent.process import masking
-from tests.agent.host.services.fake_engine import ID, FakeEngine, container_engine
+from tests.agent.host.services.fake_engine import ID, FakeEngine, container_engine, now
 
 NEVER = "0001-01-01T00:00:00Z"
 COMPOSE = {"com.docker.compose.project": "shop", "com.docker.compose.config-hash": "1"}
 
 
 def ago(seconds):
-    return (datetime.now(UTC) - timedelta(seconds=seconds)).isoformat()
+    return (datetime.fromisoformat(now()) - timedelta(seconds=seconds)).isoformat()
 
 
 class Host:
@@ -102,6 +102,88 @@ def test_container_that_stays_down_after_a_boot(host, monkeypatch, policy, early
     assert host.problems() == late
     host.containers.release("box")
     assert host.problems() == []
+
+
+def recreate(host):
+    host.engine.state |= {"Status": "created", "Running": False, "StartedAt": NEVER, "FinishedAt": NEVER}
+    host.engine.created = now()
+
+
+def wait(host, clock, seconds):
+    clock.advance(seconds)
+    host.boot = (host.boot[0], host.boot[1] + seconds * 1000)
+
+
+@pytest.mark.parametrize("policy", ["always", "no"])
+@pytest.mark.parametrize(
+    ("seen", "pause_s", "alerts"),
+    [
+        ("", 0, True),
+        ("stopped", 5, True),
+        ("removed", 5, True),
+        ("stopped", 60, False),
+        ("removed", 60, False),
+    ],
+)
+def test_recreated_container_alerts_if_it_has_not_started_after_five_minutes(
+    host, clock, monkeypatch, policy, seen, pause_s, alerts
+):
+    host.engine.policy = policy
+    host.problems()
+    with monkeypatch.context() as patches:
+        if seen == "stopped":
+            host.run(host.engine.carry_out("stop"))
+        elif seen == "removed":
+            patches.setattr(containers_module, "inspect_all", AsyncMock(return_value=[]))
+        assert host.problems() == []
+        for _ in range(pause_s // 30):
+            wait(host, clock, 30)
+            host.problems()
+    wait(host, clock, pause_s % 30)
+    recreate(host)
+    host.problems()
+    wait(host, clock, 295)
+    host.start_agent("first", host.boot[1] // 1000)
+    assert "alert" not in dict(host.problems())
+    wait(host, clock, 6)
+    assert host.problems() == [("alert", "was recreated, but never started")] * alerts
+    host.containers.release("box")
+    assert host.problems() == []
+
+
+def test_new_container_that_is_only_created_raises_no_alert(host, clock):
+    recreate(host)
+    host.problems()
+    wait(host, clock, 600)
+    assert host.problems() == []
+
+
+@pytest.mark.parametrize(("status", "alerts"), [(1, True), (137, True), (0, False)])
+def test_container_that_crashes_three_times_within_an_hour_alerts_until_it_stays_up(
+    host, clock, status, alerts
+):
+    for host.engine.restarts in (1, 2, 3):
+        assert "alert" not in dict(host.problems())
+        wait(host, clock, 600)
+        host.engine.ends(status)
+        host.engine.starts()
+        if host.engine.restarts < 3:
+            host.problems()
+    for seconds in (30, 1100):
+        wait(host, clock, seconds)
+        problems = [(kind, reason.partition(":")[0]) for kind, reason in host.problems()]
+        assert problems == [("alert", "crashed 3 times within an hour")] * alerts
+    wait(host, clock, 100)
+    assert host.problems() == []
+
+
+def test_container_whose_engine_ignores_the_policy_always_at_boot_alerts(host, monkeypatch):
+    monkeypatch.setattr(containers_module, "read_boot_rules", AsyncMock(return_value=BootRules(frozenset())))
+    host.problems()
+    host.exits(0, on_request=False)
+    host.start_agent("second", 300)
+    ((kind, reason),) = host.problems()
+    assert kind == "alert" and "doesn't apply the restart policy always at boot" in reason
 
 
 @pytest.mark.parametrize("status", [0, 1, 137, 143])

@@ -205,3 +205,13 @@ def test_any_history_of_a_slot_stops_alerting_once_a_task_has_run_for_a_minute(n
         assert node.failing(rng.choice([0, 5, 60])).keys() <= {"shop.1"}
     node.start()
     assert node.failing(60) == {}
+
+
+def test_slot_whose_tasks_crash_three_times_within_an_hour_fails_until_a_task_stays_up(node):
+    node.start()
+    for _ in range(3):
+        assert not node.failing(600)
+        node.end(1)
+        node.start()
+    assert node.failing(100)["shop.1"].reason.startswith("crashed 3 times within an hour")
+    assert not node.failing(1200)

@@ -26,6 +26,38 @@ def test_configuration_gives_autostart_and_delay(host, config, autostart, delay_
     assert (guest.state, guest.autostart, guest.start_delay_ms) == ("running", autostart, delay_ms)
 
 
+@pytest.mark.parametrize(
+    ("defaults", "started"),
+    [
+        ("", "plain"),
+        ('BOOTGROUPS="onboot,web,"', "plain web"),
+        ("\ufeff# caf\udce9 isn't\r\nexport BOOTGROUPS='web' # only these\r\n", "web"),
+        ("BOOTGROUPS=\n", "plain"),
+        ('OPTIONS="-g db"', "plain web"),
+        ('OPTIONS="-a"', "plain web"),
+        ('OPTIONS="--ignore-auto"', "manual plain"),
+        ('LXC_AUTO="false"', ""),
+    ],
+)
+def test_boot_settings_select_the_containers_as_for_lxc_autostart(host, defaults, started):
+    host.create_containers("plain")
+    host.create_containers("web", config="lxc.start.auto = 1\nlxc.group = db,web\n")
+    host.create_containers("manual", config="")
+    host.write("etc/default/lxc", defaults)
+    assert [guest.name for guest in Lxc(host.root).read() if guest.autostart] == started.split()
+
+
+@pytest.mark.parametrize("included", ["/etc/lxc/common/boot.conf", "/etc/lxc/common/"])
+def test_included_files_count_and_are_read_again_after_a_change(host, included):
+    host.create_containers("web", config=f"lxc.include = /missing\nlxc.include = {included}\n")
+    host.write("etc/lxc/common/boot.conf", "lxc.include = /etc/lxc/common/boot.conf\nlxc.start.auto = 1\n")
+    host.write("etc/lxc/common/boot.conf.old", "lxc.start.auto = 0\n")
+    lxc = Lxc(host.root)
+    assert [guest.autostart for guest in lxc.read()] == [True]
+    host.write("etc/lxc/common/boot.conf", "lxc.start.auto = 0\n")
+    assert [guest.autostart for guest in lxc.read()] == [False]
+
+
 def test_containers_of_proxmox_are_not_listed_again(host):
     host.create_containers("101", "web")
     assert [guest.name for guest in Lxc(host.root).read()] == ["101", "web"]

@@ -8,9 +8,10 @@ import pytest
 
 from agent.host.services.systemd import journalctl
 from agent.host.services.systemd.journalctl import (
+    CONCURRENT_LOOKUPS_MAX,
+    LOOKUP_TIMEOUT_S,
     MESSAGE_TIMEOUT_S,
-    SLOW_LOOKUP_TIMEOUT_S,
-    SLOW_LOOKUPS_MAX,
+    WAIT_CREDIT_S,
     FailureMessages,
     JournalLine,
 )
@@ -48,7 +49,6 @@ def test_slow_journal_delays_one_poll_and_a_later_poll_gets_the_cause(monkeypatc
 
     async def poll() -> None:
         assert await timed_message(messages) == ("", MESSAGE_TIMEOUT_S)
-        assert await timed_message(messages) == ("", 0)
 
         await asyncio.sleep(journal.delay_s)
         assert await timed_message(messages) == (CAUSE, 0)
@@ -74,11 +74,11 @@ def test_hung_journal_is_read_once_per_failure_and_by_few_processes(monkeypatch)
 
     async def poll() -> None:
         names = [f"job-{number}.service" for number in range(30)]
-        for name in names:
-            assert await timed_message(messages, name) == ("", MESSAGE_TIMEOUT_S)
-        assert journal.most_running <= SLOW_LOOKUPS_MAX + 2  # one short lookup ends as the next starts
+        waits_s = [(await timed_message(messages, name))[1] for name in names]
+        assert sum(waits_s) < 1.5 * WAIT_CREDIT_S
+        assert journal.most_running == CONCURRENT_LOOKUPS_MAX
 
-        await asyncio.sleep(SLOW_LOOKUP_TIMEOUT_S)
+        await asyncio.sleep(len(names) * LOOKUP_TIMEOUT_S)
         for name in names:
             assert await timed_message(messages, name) == ("", 0)
         assert (journal.reads, journal.running) == (len(names), 0)

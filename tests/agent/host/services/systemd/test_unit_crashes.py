@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 from collections.abc import AsyncIterator
 from pathlib import Path
-from unittest.mock import AsyncMock
 
 import pytest
 
 from agent.host.log_query import LogQuery
-from agent.host.services.systemd import systemd_services, unit_crashes
+from agent.host.services.systemd import problem_units, unit_crashes
 from agent.host.services.systemd.journalctl import JournalLine
 from agent.host.services.systemd.systemd_services import SystemdServices
 from agent.host.services.systemd.unit_crashes import crash_reason
@@ -119,7 +117,7 @@ def test_old_failure_is_read_again_only_after_a_unit_has_started_or_ended(
         there.add("job.service", "inactive")  # `systemctl reset-failed` starts and ends nothing
         assert await reasons(is_unchanged=True) == []
 
-    monkeypatch.setattr(systemd_services, "SETTLED_MS", 0)
+    monkeypatch.setattr(problem_units, "SETTLED_MS", 0)
     run_scenario(socket_folder, monkeypatch, scenario)
 
 
@@ -144,17 +142,11 @@ def test_restart_is_a_crash_while_the_journal_is_late(
 
 
 @pytest.mark.parametrize("crashes_later", [False, True])
-def test_restart_at_the_runtime_limit_is_no_crash(
-    monkeypatch: pytest.MonkeyPatch, crashes_later: bool
-) -> None:
+def test_restart_at_the_runtime_limit_is_no_crash(crashes_later: bool) -> None:
     lines = journal_of_run("code=exited, status=143", "timeout")
     lines.insert(
         2, JournalLine(wall_ms(), "web.service: Service reached runtime time limit. Stopping.", "systemd", 0)
     )
     if crashes_later:
         lines += journal_of_run("code=exited, status=3", "exit-code")
-    monkeypatch.setattr(unit_crashes, "last_crash", AsyncMock(return_value=crash_reason(lines)))
-    monkeypatch.setattr(unit_crashes, "recent_starts", lambda bus: [("web.service", 0)])
-    manager = AsyncMock()
-    manager.get_all.return_value = [2]
-    assert bool(asyncio.run(unit_crashes.UnitCrashes().recent(manager))) == crashes_later
+    assert (crash_reason(lines) != unit_crashes.RUNTIME_LIMIT_REASON) == crashes_later

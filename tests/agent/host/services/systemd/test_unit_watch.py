@@ -351,39 +351,6 @@ def test_wait_for_a_restart_after_the_runtime_limit_is_no_failure(
     play(scenario)
 
 
-@pytest.mark.parametrize(
-    ("setting", "value", "quiet_s", "noted_s"),
-    [
-        ("OnCalendar", "*-*-* *:*:00/30", 170, 190),
-        ("OnCalendar", "*-*-* *:00:00", 3500, 3700),
-        ("OnCalendar", "*-*-* 03:00:00", 23 * 3600, 26 * 3600),
-        ("OnCalendar", "Mon..Fri *-*-* *:00:00", 2 * 86400, 8 * 86400),
-        ("OnUnitActiveUSec", 600 * SECOND_US, 590, 610),
-        ("OnUnitInactiveUSec", 600 * SECOND_US, 23 * 3600, 26 * 3600),
-    ],
-)
-def test_timer_job_that_outlasts_its_interval_is_a_note(
-    play: Play, setting: str, value: str | int, quiet_s: int, noted_s: int
-) -> None:
-    async def scenario(host: Host) -> None:
-        schedules: dict[str, Any] = {"TimersCalendar": [], "TimersMonotonic": []}
-        schedules["TimersCalendar" if setting == "OnCalendar" else "TimersMonotonic"] = [[setting, value, 0]]
-        times = {"NextElapseUSecRealtime": 0, "NextElapseUSecMonotonic": 0, "LastTriggerUSec": 0}
-        host.systemd.add("app.timer", **schedules, **times)
-        host.systemd.add(APP, Type="oneshot", TriggeredBy=["app.timer"])
-        host.set(ActiveState="activating", SubState="start")
-        host.stamp("InactiveExit")
-        host.wait(quiet_s)
-        assert await host.notes() == {}
-        host.wait(noted_s - quiet_s)
-        assert await host.notes() == {APP: "still running, so its timer has missed a run"}
-        assert await host.failing() == {}
-        host.systemd.becomes("app.timer", "inactive", UnitFileState="disabled")
-        assert await host.notes() == {}
-
-    play(scenario)
-
-
 @pytest.mark.parametrize(("event", "failing"), [("stop", {}), ("exit", {APP: "exit status 143"})])
 def test_journal_without_info_messages_leaves_the_cause_to_the_timestamps(
     play: Play, event: str, failing: dict[str, str]

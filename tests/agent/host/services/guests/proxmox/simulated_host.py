@@ -79,6 +79,7 @@ class SimulatedHost:
             return self.is_stopping
 
         monkeypatch.setattr(clock, "boottime", lambda: time.time() - self._booted_s)
+        monkeypatch.setattr(time, "clock_gettime", lambda clock_id: clock.boottime())
         monkeypatch.setattr(host_parts, "boot", lambda: (str(self._booted_s), round(clock.boottime() * 1000)))
         monkeypatch.setattr(vm_processes, "process_started_s", kernel.started_s)
         monkeypatch.setattr(vm_processes, "read_text", kernel.read_text)

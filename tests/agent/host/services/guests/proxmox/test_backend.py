@@ -158,6 +158,7 @@ def test_lost_quorum_alerts_only_for_guests_that_cannot_start(host):
 def test_migrated_guest_leaves_the_list_without_an_alert(host, type_):
     host.node.join_cluster()
     guest = host.add(type_=type_)
+    host.node.begin_task("qmigrate" if type_ == "qemu" else "vzmigrate", guest.id)
     host.node.configure(guest, lock="migrate")
     host.node.kill(guest)
     host.run(600)
@@ -218,13 +219,33 @@ def test_shutdown_during_a_backup_is_a_request_unless_the_backup_made_it(host, s
     assert bool(host.alerts) == alerts
 
 
-@pytest.mark.parametrize(("lock", "has_note"), [("snapshot", True), ("suspended", False)])
-def test_lock_raises_no_alert_but_a_lasting_one_is_noted(host, lock, has_note):
+@pytest.mark.parametrize(
+    ("lock", "task", "guest_id"),
+    [("backup", "vzdump", "100"), ("backup", "vzdump", ""), ("snapshot", "qmsnapshot", "100")],
+)
+@pytest.mark.parametrize("end", ["task ends", "power cut", "task hangs"])
+def test_lock_mutes_only_while_its_task_runs(host, lock, task, guest_id, end):
     guest = host.add()
+    upid = host.node.begin_task(task, guest_id)
     host.node.configure(guest, lock=lock)
     host.node.kill(guest)
     host.run(12 * 3600)
-    assert (host.alerts, bool(host.rows["100"].note)) == ([], has_note)
+    assert host.alerts == []
+    if end == "task ends":
+        host.node.end_task(upid, "unexpected status")
+    elif end == "power cut":
+        host.reboot()
+    host.run(24 * 3600 if end == "task hangs" else 600)
+    assert host.alerts == ["100"]
+    assert ("run `qm unlock 100`" in host.rows["100"].reason) == (end == "power cut")
+
+
+def test_hibernated_guest_raises_no_alert(host):
+    guest = host.add()
+    host.node.configure(guest, lock="suspended")
+    host.node.kill(guest)
+    host.run(48 * 3600)
+    assert (host.alerts, host.rows["100"].reason) == ([], "hibernated")
 
 
 def test_stale_samples_are_a_gap_and_no_recovery(host):

@@ -32,7 +32,7 @@ class Lives:
         else:
             actions = [
                 self.crash,
-                self.crash,
+                self.crash_with_stale_lock,
                 self.stop,
                 self.restart,
                 self.back_up,
@@ -105,13 +105,24 @@ class Lives:
         self.node.configure(guest, lock=None)
         self.node.end_task(task)
 
+    def crash_with_stale_lock(self, guest):
+        """Crashes a guest whose backup was killed, and has left its lock behind."""
+        self.node.end_task(self.node.begin_task("vzdump", guest.id), "unexpected status")
+        self.node.configure(guest, lock="backup")
+        self.crash(guest)
+        self.host.run(30)
+        assert guest.id in self.host.failed or not guest.settings["onboot"]
+        self.node.configure(guest, lock=None)
+
     def back_up_stopped(self, guest):
+        task = self.node.begin_task("vzdump", guest.id)
         self.node.configure(guest, lock="backup")
         if guest.type == "qemu":
             self.node.launch(guest, "prelaunch")
         self.pause()
         self.node.kill(guest)
         self.node.configure(guest, lock=None)
+        self.node.end_task(task)
 
     def migrate(self, guest):
         task = self.node.begin_task("qmigrate" if guest.type == "qemu" else "vzmigrate", guest.id)

@@ -1,0 +1,184 @@
+"""Detects timers that no longer start their job, because the timer is stopped or its last run hangs."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from typing import NamedTuple
+
+from agent.host.services.expectations import Verdict
+from agent.host.services.process_table import read_text
+from agent.host.services.systemd.systemd_dbus import MANAGER, ROOT, SystemdConnection, UnitRow
+from agent.host.services.systemd.unit_details import REPEATING, UNSET_US, has_unmet_condition, is_repeating
+from agent.host.services.systemd.unit_lifetime import runs_to_completion
+from agent.host.services.timer_jobs import EARLY_MS
+from agent.process.event_log import wall_ms
+from agent.spec.unit_names import SUFFIX
+from discovery.error_log import log_and_ignore
+from discovery.errors import Refused
+from discovery.time_units import DAY_MS, MINUTE_MS
+
+logger = logging.getLogger(__name__)
+
+BLOCKED_RUNS = 2
+IDLE_MS = 3 * MINUTE_MS
+"""Time without CPU use or I/O after which a job that has blocked BLOCKED_RUNS counts as hung."""
+RUN_MAX_MS = DAY_MS
+STOPPED_MAX_MS = DAY_MS
+"""Time for which an enabled, repeating timer may stay stopped without an alert."""
+TIMER_STOPPED = "the timer is enabled, but won't fire until it is started"
+LONG_STOPPED = "the timer is enabled, but has been stopped for over a day; start or disable it"
+
+
+class _Run(NamedTuple):
+    """A job's run in progress. Times are monotonic."""
+
+    began_us: int
+    usage: object
+    """An opaque value that changes whenever the job uses CPU time or does I/O."""
+    active_us: int
+    """Time at which `usage` was last seen to change."""
+    hang: str = ""
+    """Reason why the run counts as hung. It stays set until the run ends, so that the alert doesn't flap."""
+
+
+class TimerWatch:
+    """Watches the timers of one systemd instance."""
+
+    def __init__(self) -> None:
+        self._runs: dict[str, _Run] = {}
+        self._stopped_us: dict[str, int] = {}
+        self.verdicts: dict[str, Verdict] = {}
+        """Verdict for each stopped timer, by name."""
+
+    @property
+    def has_running_jobs(self) -> bool:
+        return bool(self._runs)
+
+    def hung_jobs(self) -> dict[str, str]:
+        """Returns the reason for each service whose run hangs, by name."""
+        return {name: run.hang for name, run in self._runs.items() if run.hang}
+
+    async def poll(self, manager: SystemdConnection, now_us: int) -> None:
+        runs: dict[str, _Run] = {}
+        stopped_us: dict[str, int] = {}
+        verdicts: dict[str, Verdict] = {}
+
+        async def read(timer: UnitRow) -> None:
+            with log_and_ignore(logger, "reading a timer", Refused):
+                if timer.active != "inactive":
+                    name, run = await self._read_job(manager, timer, now_us)
+                    # A job can have several timers.
+                    if run is not None and (run.hang or name not in runs):
+                        runs[name] = run
+                elif await _should_be_active(manager, timer.path):
+                    (ended_us,) = await manager.get_all(timer.path, "Unit.InactiveEnterTimestampMonotonic")
+                    stopped_us[timer.name] = ended_us or self._stopped_us.get(timer.name, now_us)
+                    verdicts[timer.name] = await _stop_verdict(
+                        manager, timer, now_us - stopped_us[timer.name]
+                    )
+
+        # A timer is `running` for as long as its job runs.
+        await asyncio.gather(*map(read, await manager.services("inactive", "running", suffixes=(".timer",))))
+        self._runs = runs
+        self._stopped_us = stopped_us
+        self.verdicts = verdicts
+
+    async def _read_job(
+        self, manager: SystemdConnection, timer: UnitRow, now_us: int
+    ) -> tuple[str, _Run | None]:
+        """Returns the name of a timer's job, and its run if one is in progress."""
+        (name,) = await manager.get_all(timer.path, "Timer.Unit")
+        if not name.endswith(SUFFIX):
+            return name, None
+        path = await manager.load_unit(name)
+        sub, began_us = await manager.get_all(path, "Unit.SubState", "Unit.InactiveExitTimestampMonotonic")
+        is_running = began_us and sub.startswith(("condition", "start", "running"))
+        if not is_running or not await runs_to_completion(manager, path):
+            return name, None
+
+        usage = await _read_usage(manager, name, path)
+        run = self._runs.get(name)
+        if run is None or run.began_us != began_us:
+            run = _Run(began_us, usage, now_us)
+        elif run.usage != usage:
+            run = run._replace(usage=usage, active_us=now_us)
+        return name, run._replace(hang=run.hang or await _hang_reason(manager, timer, run, now_us))
+
+
+async def _hang_reason(manager: SystemdConnection, timer: UnitRow, run: _Run, now_us: int) -> str:
+    """Returns why a run counts as hung; empty if it doesn't."""
+    run_ms = (now_us - run.began_us) // 1000
+    idle_ms = (now_us - run.active_us) // 1000
+    if idle_ms < IDLE_MS and run_ms < RUN_MAX_MS:
+        return ""
+    calendar, monotonic, delay_us = await manager.get_all(
+        timer.path, "Timer.TimersCalendar", "Timer.TimersMonotonic", "Timer.RandomizedDelayUSec"
+    )
+    if not is_repeating(calendar, monotonic):
+        return ""
+    if run_ms >= RUN_MAX_MS:
+        return "hangs: it has run for over a day, and its timer can't start the next run"
+    schedules = [schedule for _, schedule, _ in calendar]
+    intervals_ms = [interval_us // 1000 for setting, interval_us, _ in monotonic if setting in REPEATING]
+    if _count_due_runs(schedules, intervals_ms, run_ms, delay_us // 1000) < BLOCKED_RUNS:
+        return ""
+    return "hangs: it has used no CPU or I/O for three minutes, and blocks the runs of its timer"
+
+
+def _count_due_runs(schedules: list[str], intervals_ms: list[int], run_ms: int, delay_ms: int) -> int:
+    """Returns how often a timer was due during a run. systemd reports no due time until the run ends."""
+    from agent.host.services.systemd.calendar_spec import count_elapses  # only for an idle job
+
+    count = sum(
+        (run_ms - delay_ms) // interval_ms
+        for interval_ms in intervals_ms
+        if 0 < interval_ms <= run_ms - delay_ms
+    )
+    began_s = (wall_ms() - run_ms + EARLY_MS) // 1000
+    for schedule in schedules:
+        with log_and_ignore(logger, "reading a timer's schedule", ValueError):
+            count += count_elapses(schedule, began_s, (wall_ms() - delay_ms) // 1000)
+    return count
+
+
+async def _read_usage(manager: SystemdConnection, name: str, path: str) -> object:
+    """Returns a value that changes whenever a service uses CPU time. Every I/O request uses some."""
+    (cpu_ns,) = await manager.get_all(path, "Service.CPUUsageNSec")
+    if cpu_ns < UNSET_US:
+        return cpu_ns
+    # With cgroup v1, systemd accounts no CPU time by default.
+    (processes,) = await manager.call(ROOT, MANAGER, "GetUnitProcesses", "s", name)
+    return await asyncio.to_thread(lambda: {pid: _process_usage(pid) for _, pid, _ in processes})
+
+
+def _process_usage(pid: int) -> list[str]:
+    """Returns the counters of a process's CPU time and I/O, as far as they are readable. Does blocking I/O."""
+    counters = []
+    with contextlib.suppress(OSError):
+        counters += (
+            read_text(f"/proc/{pid}/stat").rpartition(")")[2].split()[7:15]
+        )  # page faults and CPU ticks
+        counters.append(read_text(f"/proc/{pid}/io"))
+    return counters
+
+
+async def _should_be_active(manager: SystemdConnection, path: str) -> bool:
+    """Returns True if an inactive timer is enabled, and no pending job or unmet condition explains its state."""
+    file_state, (job_id, _), wanted_by = await manager.get_all(
+        path, "Unit.UnitFileState", "Unit.Job", "Unit.WantedBy"
+    )
+    # mdadm enables its timers for a service that runs only on hosts with an array.
+    is_for_a_service = bool(wanted_by) and not any(name.endswith(".target") for name in wanted_by)
+    if file_state != "enabled" or job_id or is_for_a_service:
+        return False
+    return not await has_unmet_condition(manager, path)
+
+
+async def _stop_verdict(manager: SystemdConnection, timer: UnitRow, stopped_for_us: int) -> Verdict:
+    if stopped_for_us // 1000 >= STOPPED_MAX_MS:
+        schedules = await manager.get_all(timer.path, "Timer.TimersCalendar", "Timer.TimersMonotonic")
+        if is_repeating(*schedules):
+            return Verdict(is_missing=True, reason=LONG_STOPPED)
+    return Verdict(is_missing=False, reason=TIMER_STOPPED)

@@ -1,0 +1,37 @@
+"""Limits the work of one poll, so that hundreds of failed units delay no alert. Does no I/O."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Container, Iterable, Iterator
+from itertools import islice
+from typing import Generic, TypeVar
+
+Key = TypeVar("Key")
+
+BUDGET_S = 3.0
+"""Time after which a poll leaves the remaining units to the next poll."""
+REVISITS_MAX = 20
+"""Number of known units that a poll reads again. Reading one takes about 30 D-Bus calls."""
+
+
+class Sweep(Generic[Key]):
+    """Spreads the reading of many units over several polls. With few units, each poll reads all of them."""
+
+    def __init__(self) -> None:
+        self._visited: dict[Key, None] = {}
+        """The units that have been read, least recently read first."""
+
+    def due(self, units: Iterable[Key], settled: Container[Key] = ()) -> Iterator[Key]:
+        """Yields the units to read now, new ones first. The `settled` units aren't read again."""
+        deadline = time.monotonic() + BUDGET_S
+        listed = dict.fromkeys(units)
+        self._visited = {unit: None for unit in self._visited if unit in listed}
+        new = [unit for unit in listed if unit not in self._visited]
+        known = (unit for unit in self._visited if unit not in settled)
+        for unit in [*new, *islice(known, REVISITS_MAX)]:
+            yield unit
+            self._visited.pop(unit, None)
+            self._visited[unit] = None
+            if time.monotonic() >= deadline:
+                return
