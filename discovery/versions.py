@@ -57,6 +57,11 @@ def require_one_version(live_hosts: Iterable[Record | Mapping[str, object]]) -> 
         raise Refused("old_build", other_version(*names))
 
 
+def checks_tickets(node: Record) -> bool:
+    """Returns False if the node shows its private data to any member, so that its callers must check the operator."""
+    return runs_this_version(node)
+
+
 def may_get_new_secrets(node: Record, *, after_removal: bool) -> bool:
     """Returns True if a node may be sent a new mesh key, secret or contact.
 

@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Mapping, Set
+from functools import partial
 from typing import Any, Protocol
 
 import msgspec
 
 from agent.core import redaction
 from agent.core.lists import LISTS
+from agent.core.lists.disks import DU
 from agent.core.lists.list_spec import ListSpec
 from agent.core.ops.message import ROLES, VERBS, role_suffices
 from discovery.errors import Refused
@@ -67,7 +69,11 @@ class Right(msgspec.Struct, frozen=True):
     audited_as: str | None = None
     """Name under which the audit lists a refusal."""
     redact: redaction.Redact | None = None
-    """Removes privileged data from each response to a login below the role `operate`."""
+    """Removes the quotes (command lines and single log lines) from each response to a role below `operate`."""
+    has_quotes: bool = False
+    """True if a response may quote other hosts. Only an operator of the mesh sees those quotes."""
+    operator: Callable[[Mapping[str, object]], str | None] | None = None
+    """Returns the role that a ticket must prove if the request concerns another host, or None if it needs no ticket."""
     needs_admin: Callable[[Mapping[str, object]], bool] | None = None
     """Returns True if a request's parameters require `admin`, both as the caller's role and as the host's `max_role`."""
 
@@ -80,16 +86,49 @@ def _is_command_output(params: Mapping[str, object]) -> bool:
     return str(params.get("name")).startswith(COMMAND_LOG_PREFIX)
 
 
+def _operate(params: Mapping[str, object]) -> str:
+    return OPERATE
+
+
+def _admin(params: Mapping[str, object]) -> str:
+    return ADMIN
+
+
+def _role_for_log(params: Mapping[str, object]) -> str:
+    return ADMIN if _is_command_output(params) else OPERATE
+
+
+def _role_for_page(params: Mapping[str, object]) -> str | None:
+    return OPERATE if params.get("whole_report") else None
+
+
+def _decided_by_handler(params: Mapping[str, object]) -> None:
+    """Marks a method that returns less without a ticket."""
+
+
+def _role_for_list(spec: ListSpec[Any], params: Mapping[str, object]) -> str | None:
+    is_for_notification = spec is DU and params.get("brief") is True
+    is_private = spec.role != OBSERVE and not is_for_notification
+    return OPERATE if is_private or params.get("refresh") else None
+
+
+def _with_quotes(logins: Set[str], redact: redaction.Redact, node_key: str | None = None) -> Right:
+    return Right(logins, node_key=node_key, redact=redact, has_quotes=True)
+
+
 def _list_rights(spec: ListSpec[Any]) -> dict[str, Right]:
     """Returns the access rules, by RPC method name, for a listing such as `qd disks`.
 
     Each listing has one method for clients. If it collects rows from several nodes, it has a second method that returns
     a single node's rows.
     """
-    rights = {spec.name: Right(READERS, spec.role)}
+    operator = partial(_role_for_list, spec)
+    rights = {spec.name: Right(READERS, spec.role, has_quotes=True, operator=operator)}
     if spec.fan_out != "none":
         logins = FORWARDERS if spec.other_meshes else MEMBERS
-        rights[spec.own_method.name] = Right(logins, spec.other_meshes or OBSERVE, max_role=spec.role)
+        rights[spec.own_method.name] = Right(
+            logins, spec.other_meshes or OBSERVE, max_role=spec.role, operator=operator
+        )
     return rights
 
 
@@ -101,8 +140,10 @@ RIGHTS: dict[str, Right] = {
     **_each(Right(READERS, None), "holders", "prove_mesh_key", "vouch"),
     # Lists, and each node's share of them.
     **{method: right for spec in LISTS.values() for method, right in _list_rights(spec).items()},
-    **_each(Right(READERS), "past", "history", "search", "unsendable", "alert_rules"),
-    **_each(Right(FORWARDERS), "own_past", "own_history", "own_search"),
+    **_each(Right(READERS), "past", "history", "unsendable", "alert_rules"),
+    **_each(Right(FORWARDERS), "own_past", "own_history"),
+    "search": Right(READERS, has_quotes=True, operator=_operate),
+    "own_search": Right(FORWARDERS, operator=_decided_by_handler),
     "service_history": Right(READERS),
     "own_service_history": Right(FORWARDERS, OPERATE),
     "own_alerts": Right(FORWARDERS, OPERATE),
@@ -110,30 +151,38 @@ RIGHTS: dict[str, Right] = {
     **_each(Right(MEMBERS), "check_news", "kept_checks", "probe_checks", "own_ping_port"),
     "ping_port": Right(READERS),
     **_each(Right(MEMBERS), "own_chains", "own_refusals", "own_unsendable"),
-    "reach": Right(READERS, OPERATE, audited_as="reach"),
-    "own_reach": Right(MEMBERS, max_role=OPERATE),
-    "config": Right(READERS, OPERATE),
-    "own_config": Right(MEMBERS, max_role=OPERATE),
-    "suggestions": Right(READERS, OPERATE),
-    "own_suggestions": Right(MEMBERS, max_role=OPERATE),
+    "reach": Right(READERS, OPERATE, audited_as="reach", operator=_operate),
+    **_each(Right(READERS, OPERATE, operator=_operate), "config", "suggestions"),
+    **_each(
+        Right(MEMBERS, max_role=OPERATE, operator=_operate), "own_reach", "own_config", "own_suggestions"
+    ),
     # Nodes, events, the spec and stored data.
-    **_each(Right(READERS), "nodes", "meshes", "resolve", "doctor", "keys", "spec_text"),
+    **_each(Right(READERS), "nodes", "meshes", "resolve", "keys", "spec_text"),
+    "doctor": Right(READERS, has_quotes=True),
     "spec": Right(ANYBODY),
-    "node": Right(ANYBODY, redact=redaction.redact_node_page),
-    "last": Right(OWN_MESH, redact=redaction.redact_node_page),
-    "events": Right(ANYBODY, redact=redaction.redact_events),
-    "follow": Right(ANYBODY, redact=redaction.redact_event),
-    "own_events": Right(FORWARDERS, redact=redaction.redact_events),
-    **_each(Right(READERS, redact=redaction.redact_events), "watch", "others_events"),
-    "audit": Right(READERS, redact=redaction.redact_audit),
-    **_each(Right(OWN_MESH), "tail", "artifact", "pulls", "blob", "blob_list", "blob_suspect"),
+    "node": Right(
+        ANYBODY, node_key="id", redact=redaction.redact_node_page, has_quotes=True, operator=_role_for_page
+    ),
+    "last": Right(READERS, redact=redaction.redact_node_page, has_quotes=True, operator=_role_for_page),
+    "events": _with_quotes(ANYBODY, redaction.redact_events, "node"),
+    "follow": _with_quotes(ANYBODY, redaction.redact_event, "node"),
+    "own_events": _with_quotes(FORWARDERS, redaction.redact_events),
+    **_each(_with_quotes(READERS, redaction.redact_events), "watch", "others_events"),
+    "audit": _with_quotes(READERS, redaction.redact_audit),
+    "tail": Right(OWN_MESH, has_quotes=True),
+    **_each(Right(OWN_MESH), "artifact", "pulls", "blob", "blob_list", "blob_suspect"),
     **_each(Right(READERS), "fetch", "fetch_list", "fetch_suspect"),
     # Logs, output and shells of one host.
-    **_each(Right(ANYBODY, OPERATE, OPERATE, "node"), "daemon_log", "service_named"),
-    "service_log": Right(ANYBODY, OPERATE, OPERATE, "node", needs_admin=_is_command_output),
-    **_each(Right(ANYBODY, OPERATE, OPERATE, "target", audited_as="connect"), "connect", "sshd"),
-    "image_plan": Right(OWN_MESH, ADMIN, ADMIN, "node"),
-    "job_output": Right(OWN_MESH, ADMIN, ADMIN, "node"),
+    "service_named": Right(ANYBODY, OPERATE, OPERATE, "node"),
+    "daemon_log": Right(ANYBODY, OPERATE, OPERATE, "node", operator=_operate),
+    "service_log": Right(
+        ANYBODY, OPERATE, OPERATE, "node", needs_admin=_is_command_output, operator=_role_for_log
+    ),
+    "log_cause": Right(MEMBERS, max_role=OPERATE),
+    **_each(
+        Right(ANYBODY, OPERATE, OPERATE, "target", audited_as="connect", operator=_operate), "connect", "sshd"
+    ),
+    **_each(Right(OWN_MESH, ADMIN, ADMIN, "node", operator=_admin), "image_plan", "job_output"),
     "job_obstacles": Right(OWN_MESH, OPERATE),
     "test_alert": Right(OWN_MESH, OPERATE),
     "mask_secrets": Right(READERS, OPERATE),
@@ -151,7 +200,8 @@ RIGHTS: dict[str, Right] = {
     ),
     **_each(Right(MEMBERS), "chain_vectors", "chain_pull", "chain_push", "chain_trace", "chain_latest"),
     **_each(Right(MEMBERS), "holdings", "holdings_changed", "place", "evict", "confirm", "migrate"),
-    **_each(Right(MEMBERS), "keep_copies", "kept_copy", "snapshot", "newest_snapshot", "offer_snapshot"),
+    **_each(Right(MEMBERS), "keep_copies", "snapshot", "newest_snapshot", "offer_snapshot"),
+    "kept_copy": Right(MEMBERS, operator=_decided_by_handler),
     **_each(Right(MEMBERS, max_role=ADMIN), "secret_values", "keep_secret"),
     "relay": Right(ANYBODY),
     "arrive": Right({MEMBER, BACKBONE}),
@@ -163,28 +213,23 @@ RIGHTS: dict[str, Right] = {
 
 
 def role_of(caller: Caller) -> str | None:
-    """Returns the role of an RPC caller.
+    """Returns the role of a login on this host. The local client is an admin, and another node of the mesh observes."""
+    return {HOME: ADMIN, MEMBER: OBSERVE}.get(caller.kind, caller.role)
 
-    The local client counts as an admin. So does another node of this mesh, because that node checks the user's role
-    before it forwards a request.
+
+def quote_role(caller: Caller, max_role: str = ADMIN) -> str | None:
+    """Returns the role that selects the quotes in this host's responses, capped by the host's `max_role`.
+
+    Members get the quotes, because any host may have to put them into a notification. Each agent then hides other
+    hosts' quotes from those of its users who aren't operators of the mesh.
     """
-    return ADMIN if caller.kind in (HOME, MEMBER) else caller.role
-
-
-def effective_role(caller: Caller, max_role: str) -> str | None:
-    """Returns the role that a login has on a host: the lower of its own role and the host's `max_role`."""
-    role = role_of(caller)
+    role = OPERATE if caller.kind == MEMBER else role_of(caller)
     return None if role is None else min(role, max_role, key=ROLES.index)
-
-
-def has_role(caller: Caller, needed: str, max_role: str = ADMIN) -> bool:
-    """Returns True if the caller's role, capped by the host's `max_role` setting, is at least `needed`."""
-    return role_suffices(effective_role(caller, max_role), needed)
 
 
 def require_role(caller: Caller, needed: str, action: str = "this") -> None:
     """Raises Refused with the code `role` unless the login has the role `needed`."""
-    if not has_role(caller, needed):
+    if not role_suffices(role_of(caller), needed):
         logger.debug("refused: a %s login has the role %s, and needs %s", caller.kind, caller.role, needed)
         subject = "a node of another mesh" if caller.kind == MESH else "the login"
         fix = "; name a node of its own mesh with --via" if caller.kind == MESH else ""

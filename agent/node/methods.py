@@ -33,6 +33,7 @@ from agent.core.lists.config import CONFIG
 from agent.core.lists.suggestions import SUGGESTIONS
 from agent.exec.self_test import SelfTest
 from agent.mesh.access.guard import Guard
+from agent.mesh.access.requesters import Requesters
 from agent.node.handlers import NodeHandlers, lazy
 from agent.rpc.greet_methods import GreetMethods
 from agent.rpc.mask_secrets import mask_secrets
@@ -55,6 +56,7 @@ def method_table(handlers: NodeHandlers) -> dict[str, Handler]:
         partial(_record_refusal, handlers),
         handlers.workload.access.lock_outs.is_expelled,
         context.settings.restriction,
+        Requesters(context.id, handlers.workload.chains.authority),
     )
     masking = MASK_SECRETS.serve(partial(mask_secrets, guard, context.folder.secrets))
     return guard.protect({**_peer_methods(handlers), **_client_methods(handlers), **masking})

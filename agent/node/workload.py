@@ -58,7 +58,7 @@ from agent.programs.handlers.op_handlers import OpHandlers
 from agent.programs.handlers.secret_handlers import SecretHandlers
 from agent.programs.handlers.service_handlers import ServiceHandlers
 from agent.programs.host_failures import HostFailures
-from agent.programs.host_report import HostReporter
+from agent.programs.host_report import HostReporter, report_excerpt
 from agent.programs.node_chains import NodeChains
 from agent.programs.node_tags import NodeTags
 from agent.programs.secret_sync import SecretSync
@@ -124,7 +124,7 @@ def make_workload(
     assignments = Assignments(context, swim, shutdown, engine, chains, restore, overlap)
 
     host_services = make_host_services(context, engine, assignments, name_of)
-    last_copies = LastCopies(context.folder.path / "last_copies", context.id, swim, router)
+    last_copies = LastCopies(context.folder.path / "last_copies", context.id, swim, router, report_excerpt)
     shares_logs = context.settings.max_role != OBSERVE
     log_copies = LogCopies(last_copies, engine.daemons.copied_log if shares_logs else lambda program: None)
     stack.add(log_copies)

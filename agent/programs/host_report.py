@@ -122,6 +122,18 @@ def decode_report(copy: Copy) -> HostReport | None:
         return None
 
 
+def report_excerpt(part: str, data: bytes) -> bytes | None:
+    """Returns a report with only the process and the log line that a notification about its dead host may quote.
+
+    Returns None for any other part of a node's copies.
+    """
+    report = decode_report(Copy(data, "this host", 0)) if part == PART else None
+    if report is None:
+        return None
+    largest = [{**row, "command": str(row.get("command")).partition(" ")[0]} for row in report.processes[:1]]
+    return msgspec.json.encode(msgspec.structs.replace(report, processes=largest, lines=report.lines[-1:]))
+
+
 def is_due(now: float, sent_at: float, problems: frozenset[str], reported: frozenset[str]) -> bool:
     """Returns True if the host's next status report is due. It is due sooner with a new problem or low memory.
 

@@ -29,7 +29,8 @@ from agent.core.lists.decode_row import decode_row
 from agent.core.lists.jobs import ListedJob
 from agent.core.lists.list_spec import Row
 from agent.core.lists.listing import Listing, Query
-from agent.core.rights import OPERATE, require_role
+from agent.core.rights import OPERATE
+from agent.core.tickets import requester
 from agent.core.unanswered import Unanswered
 from agent.mesh.federation.fanout import Fanout, checked_rows
 from agent.mesh.network.call_params import checked_count
@@ -157,7 +158,7 @@ class AuditMethods:
         if offset == 0 or open_audit is None:
             with_bytes = request.get("bytes", False)
             if with_bytes:
-                require_role(link.login, OPERATE, "an export")
+                requester.get().require_for_others(OPERATE)
             own_rows = await audit.entries()
             remote_rows, missing = await self._remote_audit_rows(own_rows, with_bytes)
             open_audit = (sorted([*own_rows, *remote_rows], key=_by_time), with_bytes, missing)

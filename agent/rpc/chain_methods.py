@@ -17,7 +17,9 @@ from agent.core.api.user_chains import (
 from agent.core.lists.listing import Listing, Query
 from agent.core.lists.orders import ListedOrder
 from agent.core.lists.secrets import ListedSecret
-from agent.core.rights import MEMBER, MESH, OPERATE, has_role, require_role
+from agent.core.ops.message import role_suffices
+from agent.core.rights import MEMBER, MESH, OPERATE
+from agent.core.tickets import requester
 from agent.mesh.network.call_params import checked_count
 from agent.process.event_log import wall_ms
 from agent.programs.assignments import Assignments
@@ -71,7 +73,7 @@ class ChainMethods:
             return response
 
         spec = chains.spec_record
-        is_withheld = link.login.kind == MESH and not has_role(link.login, OPERATE)
+        is_withheld = link.login.kind == MESH and not role_suffices(link.login.role, OPERATE)
         content = None if spec is None or is_withheld else chains.admin.spec_bytes(spec)
         return {
             "op_id": spec.op_id if spec else None,
@@ -119,8 +121,8 @@ class ChainMethods:
         """
         users = self._chains.users
         chain = request["chain"]
-        if not is_user_chain(chain):
-            require_role(link.login, OPERATE, "a chain of the mesh itself")
+        if not is_user_chain(chain) and link.login.kind != MEMBER:  # members replicate these chains
+            requester.get().require_for_others(OPERATE)
         limit = checked_count("limit", request.get("limit", RECORDS_DEFAULT))
         follow = request.get("follow") is True
         await users.wait_for_holder(chain)

@@ -19,8 +19,8 @@ from agent.core.lists.listing import UNREAD, Listing, Query, Report
 from agent.core.lists.operators import OPERATORS
 from agent.core.lists.problem import Problem
 from agent.core.lists.services import SERVICES
-from agent.core.rights import role_of
 from agent.core.self_test_result import last_self_test
+from agent.core.tickets import requester
 from agent.host.services.systemd.systemd_services import NO_SYSTEMD
 from agent.mesh.access.version_checks import VersionChecks
 from agent.mesh.federation.fanout import Fanout
@@ -90,7 +90,7 @@ class DoctorMethods:
 
         # These coroutines don't start until `gather` runs them concurrently.
         get_path_check = self._paths.check(others)
-        get_problems = mesh_problems(self._lists.gather, mesh, role_of(link.login), brief=False)
+        get_problems = mesh_problems(self._lists.gather, mesh, requester.get().mesh_role, brief=False)
         get_services = self._lists.gather(SERVICES, Query(mesh=mesh))
         get_operators = self._lists.gather(OPERATORS, Query(all=True))
         get_mesh_checks = asyncio.gather(self._version_checks.checks(), self._alert_checks())

@@ -114,6 +114,7 @@ class Forwarder:
         timeout_s: float,
     ) -> Tunnel:
         """Opens a tunnel to another node. If the existing link doesn't respond, retries once on another route."""
+        request = self._router.with_ticket(target, method, request)
         link, _ = await self._router.link_to(target)
         started_at = time.monotonic()
         try:

@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import groupby
 
 import msgspec
 
@@ -30,7 +31,8 @@ from agent.core.lists.listing import (
     rows_that_fit,
 )
 from agent.core.restrictions import METHOD_EFFECTS, require_allowed
-from agent.core.rights import OPERATE, effective_role, require_max_role, require_role, role_of
+from agent.core.rights import MEMBER, OPERATE, quote_role, require_max_role, require_role
+from agent.core.tickets import requester
 from agent.mesh.federation.fanout import Fanout, Responses, node_fields, rows_of
 from agent.mesh.network.call_params import ROWS_PER_FRAME
 from agent.rpc.cached_responses import ResponseCache
@@ -246,24 +248,33 @@ class Lists:
         if query.refresh:
             require_max_role(context.name, context.settings.max_role, OPERATE, "--refresh")
         response = await self._own_response(read, query)
-        role = effective_role(link.login, context.settings.max_role)
+        role = quote_role(link.login, context.settings.max_role)
         for key in ROW_KEYS:
             if key in response:
                 response[key] = spec.for_role(response[key], role)
         return response
 
     async def _for_caller(self, spec: ListSpec, link: Link, query: Query) -> Listing:
-        """Gathers a list, and redacts it for the caller's role. This host's rows are also limited by its `max_role`."""
+        """Gathers a list, and redacts each row for the requester's role on its host.
+
+        This host's rows are also limited by its `max_role`.
+        """
         _authorize(link, query)
         context = self._context
         listing = await self.gather(spec, query)
-        listing.rows = spec.for_role(listing.rows, role_of(link.login))
+        roles = requester.get()
+        own_id = self._node_fields["node_id"]
+        listing.rows = [
+            row
+            for is_own, rows in groupby(listing.rows, lambda row: row.get("node_id") == own_id)
+            for row in spec.for_role(list(rows), roles.role if is_own else roles.mesh_role)
+        ]
         if spec.fan_out == "none":
             return listing
 
         # Other nodes have applied their `max_role` in `_respond_own`, but this node's rows were read directly.
-        own = [row for row in listing.rows if row.get("node_id") == self._node_fields["node_id"]]
-        listing.rows = [row for row in listing.rows if row.get("node_id") != self._node_fields["node_id"]]
+        own = [row for row in listing.rows if row.get("node_id") == own_id]
+        listing.rows = [row for row in listing.rows if row.get("node_id") != own_id]
         try:
             if own:
                 require_max_role(context.name, context.settings.max_role, spec.role)
@@ -305,8 +316,8 @@ def _timeout_s(spec: ListSpec, query: Query) -> float:
 
 
 def _authorize(link: Link, query: Query) -> None:
-    """Raises Refused `role` if the caller may not send this query."""
-    if query.refresh:
+    """Raises Refused `role` if the caller may not send this query. `Guard` has checked a member's ticket."""
+    if query.refresh and link.login.kind != MEMBER:
         require_role(link.login, OPERATE, "--refresh")
 
 

@@ -98,6 +98,7 @@ class OpMethods:
             "role": link.login.role,
             "nonce": challenge["nonce"],
             "wall_ms": challenge["wall_ms"],
+            "key": link.login.fingerprint,
         }
 
     async def challenge(self, link: Link, request: TargetRequest) -> Challenge:

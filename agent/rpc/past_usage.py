@@ -15,7 +15,9 @@ from agent.chain.verify import Feed
 from agent.context.node_context import NodeContext
 from agent.core.lists.listing import Listing, Note, Query, Report
 from agent.core.lists.processes import USAGE, ListedUsage
+from agent.core.ops.message import role_suffices
 from agent.core.rights import OBSERVE, OPERATE, require_max_role
+from agent.core.tickets import requester
 from agent.mesh.federation.fanout import Fanout
 from agent.programs.node_chains import NodeChains
 from agent.rpc.history_sources import members_with_journals
@@ -57,6 +59,8 @@ class PastUsage:
         journal = self._chains.journal
         store = self._chains.store
         copies = departed_feeds(self._swim, store) if query.nodes is None else copied_feeds(store)
+        if not role_suffices(requester.get().mesh_role, OPERATE):
+            copies = []
         feeds: list[tuple[int, Source, Feed]] = [(node, store, feed) for node, feed in copies]
         rows = []
         for node, source, feed in [(self._context.id, journal, journal.feed()), *feeds]:

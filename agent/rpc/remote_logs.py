@@ -16,6 +16,7 @@ from agent.core.lists.daemons import ListedDaemon
 from agent.core.lists.decode_row import decode_row
 from agent.core.lists.list_spec import Row
 from agent.core.rights import FORWARDERS, OPERATE, require_max_role
+from agent.core.tickets import requester
 from agent.host.log_query import LogQuery, messages, select_lines
 from agent.process.masking import Source, mask
 from agent.process.ticker import tick
@@ -119,6 +120,10 @@ class RemoteLogs:
                 unreachable = error
 
         logger.debug("node %s is offline or unreachable; reading a copy of its log", node)
+        current = requester.get()
+        if current.ticket is None:  # The nodes that hold the copies would return none.
+            raise current.refusal(OPERATE)
+        current.require_for_others(OPERATE)
         query = LogQuery.of(request)
         record = self._resolver.last_record(int(node, 16))
         if record is not None:

@@ -24,9 +24,10 @@ from agent.core.lists.changes import ListedChange
 from agent.core.lists.decode_row import decode_row
 from agent.core.lists.list_spec import Row
 from agent.core.lists.listing import Listing, Note, Query
-from agent.core.ops.message import OPS_WITH_COMMAND
+from agent.core.ops.message import OPS_WITH_COMMAND, role_suffices
 from agent.core.restrictions import Effect, allows
-from agent.core.rights import MEMBER, OBSERVE, OPERATE, has_role, role_of
+from agent.core.rights import MEMBER, OBSERVE, OPERATE, quote_role
+from agent.core.tickets import requester
 from agent.core.unanswered import Unanswered
 from agent.host.changes.change import Change, text_of
 from agent.host.log_query import LogQuery
@@ -86,18 +87,22 @@ class SearchMethods:
         query = _query_of(request)
         part = request.get("part")
         login = link.login
-        may_operate = has_role(login, OPERATE) and request.get("service_logs", False)
+        is_trusted = role_suffices(quote_role(login), OPERATE)
+        wants_logs = is_trusted and request.get("service_logs", False)
         if part == "records":
-            hits = await self._host_search.records(
-                query, audit=login.kind == MEMBER, redacted=not may_operate
-            )
+            hits = await self._host_search.records(query, audit=login.kind == MEMBER, redacted=not wants_logs)
             if login.kind == MEMBER:
                 await self._add_changes(hits)
             return hits.response()
-        if part == "host" and not has_role(login, OPERATE):
+        if part == "host" and not is_trusted:
             logger.debug("not searching this host's services: the caller lacks the role operate")
             return self._host_search.hits(query).response()
-        return await self._search_logs(part, query, may_operate)
+        response = await self._search_logs(part, query, wants_logs and _may_read_this_host())
+        if part == "host" and wants_logs and not _may_read_this_host():
+            response["notes"].append(
+                f"its logs are not searched: {requester.get().refusal(OPERATE).sentence}"
+            )
+        return response
 
     async def _search_logs(self, part: str | None, query: LogQuery, may_operate: bool) -> OwnSearchResponse:
         """Searches the host's services and their logs if `part` is "host", and otherwise the daemons' logs.
@@ -126,13 +131,13 @@ class SearchMethods:
         mesh = request.get("mesh")
         nodes = request.get("nodes")
         selected = None if nodes is None else frozenset(nodes)
-        may_operate = has_role(link.login, OPERATE)
         members = await self._fanout.live_nodes(mesh)
         context = self._context
         merged = _MergedHits()
-        node_request = OwnSearchRequest(text=query.text, since_ms=query.since_ms, service_logs=may_operate)
+        wants_logs = _may_read_others()
+        node_request = OwnSearchRequest(text=query.text, since_ms=query.since_ms, service_logs=wants_logs)
 
-        tasks = self._start_local_searches(link, query, mesh, selected)
+        tasks = self._start_local_searches(query, mesh, selected)
         try:
             await asyncio.wait(tasks, timeout=HEAD_START_S)
             for part in PART_TIMEOUTS_S:
@@ -160,30 +165,29 @@ class SearchMethods:
                 task.cancel()
 
     def _start_local_searches(
-        self, link: Link, query: LogQuery, mesh: str | None, selected: Collection[str] | None
+        self, query: LogQuery, mesh: str | None, selected: Collection[str] | None
     ) -> list[asyncio.Task[_Result]]:
         """Starts searching the mesh's records, this node's logs and services, and the copies of dead nodes' logs."""
-        may_operate = has_role(link.login, OPERATE)
-        searches = [self._search_mesh_records(link, query, mesh, selected)]
+        searches = [self._search_mesh_records(query, mesh, selected)]
         if mesh in (None, self._context.mesh):
             if selected is None or id_text(self._context.id) in selected:
-                searches += [self._search_local(part, query, may_operate) for part in ("logs", "host")]
-            if self._logs_of_dead is not None and may_operate:
+                searches += [self._search_local(part, query) for part in ("logs", "host")]
+            if self._logs_of_dead is not None and _may_read_others():
                 searches.append(self._search_dead_logs(self._logs_of_dead, query, selected))
         return [asyncio.create_task(search) for search in searches]
 
     async def _search_mesh_records(
-        self, link: Link, query: LogQuery, mesh: str | None, selected: Collection[str] | None
+        self, query: LogQuery, mesh: str | None, selected: Collection[str] | None
     ) -> _Result:
         """Searches events, failures, the audit log, specs, host changes and alerts, as seen from this node.
 
         `mesh` and the node ids in `selected` filter the hits, unless they are None.
         """
         hits = await self._host_search.records(
-            query, audit=True, redacted=not has_role(link.login, OPERATE), mesh_wide=True
+            query, audit=True, redacted=not _may_read_others(), mesh_wide=True
         )
         await self._add_changes(hits)
-        for row in ALERTS.for_role((await self._alerts(Query(mesh=mesh))).rows, role_of(link.login)):
+        for row in ALERTS.for_role((await self._alerts(Query(mesh=mesh))).rows, requester.get().mesh_role):
             _add_alert(hits, decode_row(ListedAlert, row))
         names = None if selected is None else {self._name_of(int(node, 16)) for node in selected}
         hits.rows = [
@@ -194,11 +198,9 @@ class SearchMethods:
 
         notes = self._fanout.away_notes("only copies were searched", mesh, selected)
         if hits.redacted:
-            notes.append(
-                Note(
-                    self._context.mesh, "logs and command lines need the role operate, and were not searched"
-                )
-            )
+            what = "other hosts' logs" if _may_read_this_host() else "logs"
+            text = f"{what} and command lines need the role operate, and were not searched"
+            notes.append(Note(self._context.mesh, text))
         response = hits.response()
         return _Result(response["rows"], msgspec.to_builtins(notes), response["more"])
 
@@ -236,8 +238,8 @@ class SearchMethods:
         response = hits.response()
         return _Result(response["rows"], more=response["more"])
 
-    async def _search_local(self, part: str, query: LogQuery, may_operate: bool) -> _Result:
-        response = await self._search_logs(part, query, may_operate)
+    async def _search_local(self, part: str, query: LogQuery) -> _Result:
+        response = await self._search_logs(part, query, _may_read_this_host())
         return _parse_response(response, self._context.name, self._context.mesh)
 
     async def _search_remote(self, member: Member, request: OwnSearchRequest) -> _Result:
@@ -282,6 +284,14 @@ class _MergedHits:
         self.more = self.more or result.more or len(self._newest) < total
         newest_ids = set(map(id, self._newest))
         return [row for row in new if id(row) in newest_ids]
+
+
+def _may_read_this_host() -> bool:
+    return role_suffices(requester.get().role, OPERATE)
+
+
+def _may_read_others() -> bool:
+    return role_suffices(requester.get().mesh_role, OPERATE)
 
 
 def _parse_response(response: OwnSearchResponse, node: str, mesh: str) -> _Result:

@@ -12,15 +12,16 @@ from typing import TYPE_CHECKING
 from agent.context.node_context import NodeContext
 from agent.core.api.logs import (
     JOURNAL,
+    LOG_CAUSE,
     SERVICE_LOG,
     SERVICE_NAMED,
+    LogCause,
     LogMessage,
     SentLine,
     ServiceLogRequest,
     ServiceNamedRequest,
     ServiceNamedResponse,
 )
-from agent.core.formatting import finite_number
 from agent.core.ops.op_args import Service
 from agent.host.log_query import LogQuery, messages, select_lines
 from agent.host.services.containers.container_ends import CONTAINER_EXITS_KEY, ExitTracker
@@ -28,7 +29,6 @@ from agent.host.services.expectations import EXPECTATIONS_KEY, Expectations, Sto
 from agent.host.services.host_services import HostServices
 from agent.host.services.systemd.journalctl import read_host_journal
 from agent.host.services.systemd.run_history import FAILED_RUNS, RunHistory, StoredRuns
-from agent.mesh.federation.fanout import checked_rows
 from agent.process.masking import Source, mask
 from agent.process.system.cause_line import LINES_READ, cause_line
 from agent.programs.assignments import Assignments
@@ -128,23 +128,26 @@ class ServiceMethods:
         return self._host_services.read_log(service, query)
 
     async def cause_in_log(self, member: Member, name: str) -> str:
-        """Returns the recent log line that best explains why a unit or container failed, or "" if its log is empty."""
-        query = LogQuery(LINES_READ)
-        last_lines: list[SentLine | LogMessage] = []
+        """Returns the log line that best explains why a container of `member` has failed, or "" if there is none."""
         if member.id == self._context.id:
-            service = await self._host_services.find_log(name)
-            async with contextlib.aclosing(self._host_services.read_log(service, query)) as lines:
-                last_lines = [line async for line in lines]
-        else:
-            request: ServiceLogRequest = {"name": name, **query.params()}
-            async with contextlib.aclosing(self._forwarder.stream(member, SERVICE_LOG, request)) as received:
-                async for message in received:
-                    last_lines += checked_rows(message.get("lines")) or [message]
-        # The other node may hold no secrets, and then can't mask them.
-        return cause_line(
-            (finite_number(line.get("at_ms")), mask(Source.CONTAINER_LOG, str(line.get("line") or "")))
-            for line in last_lines
+            return await self._own_cause(name)
+        response, _ = await self._forwarder.call(
+            member, LOG_CAUSE, ServiceNamedRequest(name=name), FORWARD_TIMEOUT_S
         )
+        # The other node may hold no secrets, and then can't mask them.
+        return mask(Source.CONTAINER_LOG, str(response.get("line") or ""))
+
+    async def _serve_cause(self, link: Link, request: ServiceNamedRequest) -> LogCause:
+        return {"line": await self._own_cause(request["name"])}
+
+    async def _own_cause(self, name: str) -> str:
+        service = await self._host_services.find_log(name)
+        failed = await self._host_services.failed_containers(force=False)
+        # Any member may ask, so the logs of working containers and of units stay closed.
+        if service.kind != "container" or service.name not in {row.name for row in failed}:
+            return ""
+        async with contextlib.aclosing(self._host_services.read_log(service, LogQuery(LINES_READ))) as lines:
+            return cause_line([(line["at_ms"], line["line"]) async for line in lines])
 
     async def _failed_command_lines(self, name: str) -> AsyncGenerator[SentLine, None]:
         context = self._context
@@ -163,6 +166,7 @@ class ServiceMethods:
         return {
             **SERVICE_NAMED.serve(self.resolve_name),
             **SERVICE_LOG.serve(self.log),
+            **LOG_CAUSE.serve(self._serve_cause),
         }
 
 

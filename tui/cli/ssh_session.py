@@ -1,7 +1,8 @@
 """Runs the console, or one `qd` command, for a user who logs in to an agent with a standard ssh client.
 
 `agent.exec.ssh_console` starts this process without a home or a key. The parent agent serves all requests, with the
-permissions of the key that logged in. Operations require the user's ssh-agent for signing, forwarded with `ssh -A`.
+permissions of the key that logged in. Operations, and other hosts' logs and processes, require the user's ssh-agent
+for signing, forwarded with `ssh -A`.
 """
 
 from __future__ import annotations
@@ -77,18 +78,22 @@ class ParentAgentLink:
     async def client(self) -> Client:
         """Opens a connection to the parent agent. Raises Unreachable if the agent has stopped or refuses it."""
         from agent.core.api.nodes import HELLO
+        from agent.process.home import Home
         from discovery.links import Login, link_over_socket
         from discovery.rpc import Empty
         from tui.client.client import Client
+        from tui.client.ticket_signer import TicketSigner
 
         sock = await asyncio.to_thread(self._request_socket)
         login = Login("member", None, None, "", None, "")
         link = await link_over_socket(sock, login, ("127.0.0.1", 0), dialled=True)
         try:
-            return Client(link, await link.call(HELLO, Empty(), RESPONSE_TIMEOUT_S))
+            client = Client(link, await link.call(HELLO, Empty(), RESPONSE_TIMEOUT_S))
         except BaseException:
             await link.close()
             raise
+        client.tickets = TicketSigner(client, Home.open(None), None)
+        return client
 
     def _request_socket(self) -> socket.socket:
         try:

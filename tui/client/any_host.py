@@ -37,6 +37,7 @@ from tui.client.routes import (
     race_routes,
     routes_to,
 )
+from tui.client.ticket_signer import TicketSigner
 from tui.client.witnesses import Witnesses
 from tui.keys.known_hosts import KnownHost, KnownHosts, lists_other_hosts
 from tui.keys.signers import login_keys
@@ -78,6 +79,7 @@ class HostClient(Client):
         self._home = home
         self.origin = origin
         self.witnesses = Witnesses(home, operator_key, self)
+        self.tickets = TicketSigner(self, home, operator_key)
         self.own_id = None
         self.through = route.text if route.addr is None else ""
         if route.relay is not None:

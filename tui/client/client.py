@@ -39,7 +39,7 @@ from agent.process.home import RunEntry
 from discovery.errors import QuarterdeckError, Refused, RemoteError, Unreachable
 from discovery.identity import Identity, id_text
 from discovery.links import Link, dial
-from discovery.rpc import Empty, Method, Request, Response, StreamMethod
+from discovery.rpc import Declaration, Empty, Method, Request, Response, StreamMethod
 from discovery.versions import is_too_old, other_version
 
 logger = logging.getLogger(__name__)
@@ -56,6 +56,7 @@ if TYPE_CHECKING:
     from agent.core.api.search import SearchRequest, SearchResponse
     from agent.core.api.user_chains import ChainRecord
     from agent.core.self_test_result import SelfTestResult
+    from tui.client.ticket_signer import TicketSigner
 
 T = TypeVar("T")
 PrintLine = Callable[[str], None]
@@ -90,6 +91,8 @@ class Client:
         """Id of the node that tables label as `you`. None if the agent runs on an arbitrarily chosen remote host."""
         self.read_only_reason = ""
         """Explains why mesh-wide changes must not be sent through this client. Empty if they are allowed."""
+        self.tickets: TicketSigner | None = None
+        """Proves the operator's role to other hosts. None if the client has no access to the operator's keys."""
 
     # A plain client serves one mesh. `MultiMeshClient` overrides the following methods.
 
@@ -191,7 +194,13 @@ class Client:
         timeout_s: float = CALL_TIMEOUT_S,
     ) -> Response:
         """Calls an RPC method, and returns its response."""
-        return await self.link.call(method, request, timeout_s)
+        return await self.link.call(method, await self.with_ticket(method, request), timeout_s)
+
+    async def with_ticket(self, method: Declaration[Request, Response], request: Request) -> Request:
+        """Returns the request with the operator's ticket, if it needs one. This may wait for a touch of the key."""
+        if self.tickets is None:
+            return request
+        return cast(Request, await self.tickets.add_to(method.name, request))
 
     async def ask(self, method: Method[Request, Response], request: Request) -> Response:
         """Calls an RPC method like `call`. Raises Refused `old_build` if the agent lacks the method."""
@@ -216,13 +225,16 @@ class Client:
         response = await self.nodes_response(mesh)
         return [decode_node(row) for row in response["rows"]]
 
-    async def node(self, node: str) -> NodePage:
-        """Returns all details that the agent has about the node whose id is `node`."""
+    async def node(self, node: str, *, whole_report: bool = False) -> NodePage:
+        """Returns all details that the agent has about the node whose id is `node`.
+
+        For a dead node, pass `whole_report` to get all its last processes and log lines. That may need a touch of the key.
+        """
         from agent.core.api.node_page import NODE, NodeRequest
 
-        return await self.ask(NODE, NodeRequest(id=node))
+        return await self.ask(NODE, NodeRequest(id=node, whole_report=whole_report))
 
-    async def last(self, name: str, mesh: str | None = None) -> NodePage:
+    async def last(self, name: str, mesh: str | None = None, *, whole_report: bool = False) -> NodePage:
         """Returns the last recorded details of a dead node that is no longer in the member list, from other nodes'
         copies of its log.
 
@@ -230,7 +242,7 @@ class Client:
         """
         from agent.core.api.node_page import LAST, LastRequest
 
-        return await self.ask(LAST, LastRequest(name=name, mesh=mesh))
+        return await self.ask(LAST, LastRequest(name=name, mesh=mesh, whole_report=whole_report))
 
     async def events(self, limit: int, node: str | None = None) -> list[Event]:
         """Returns the last `limit` events, oldest first, of the node whose id is `node`, or by default of the
@@ -567,6 +579,7 @@ class Client:
         Raises Unreachable if the stream doesn't end within `timeout_s`, by default CALL_TIMEOUT_S.
         """
         timeout_s = timeout_s or CALL_TIMEOUT_S
+        request = await self.with_ticket(method, request)  # the time for a touch doesn't count
         parts: list[Response] = []
         try:
             async with asyncio.timeout(timeout_s):
@@ -584,7 +597,7 @@ class Client:
         self, method: StreamMethod[Request, Response], request: Request
     ) -> AsyncGenerator[Response, None]:
         """Yields the items of a streaming method. Raises LinkClosed if the agent stops responding."""
-        items = self.link.stream(method, request)
+        items = self.link.stream(method, await self.with_ticket(method, request))
         watchdog = asyncio.create_task(self._close_when_silent())
         try:
             with self._reporting_other_version():

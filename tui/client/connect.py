@@ -21,6 +21,7 @@ from discovery.member import Addr, addr_text
 from discovery.rpc import Empty
 from discovery.sshkey import pub_fingerprint
 from tui.client.client import Client, PrintLine, reaches_node
+from tui.client.ticket_signer import TicketSigner
 from tui.keys.known_agents import KnownAgents, changed_key_message
 
 if TYPE_CHECKING:
@@ -47,6 +48,7 @@ class LocalClient(Client):
         super().__init__(link, hello, entry)
         self._home = home
         self._operator_key = operator_key
+        self.tickets = TicketSigner(self, home, operator_key)
 
     @cached_property
     def _witnesses(self) -> Witnesses:
@@ -125,6 +127,7 @@ async def attach_address(
             f"{addr_text(addr)}: first connection; its host key {pub_fingerprint(host_key)} is stored in {pins.path}"
         )
     await client.require_supported()
+    client.tickets = TicketSigner(client, home, operator_key)
     return client
 
 

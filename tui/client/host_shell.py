@@ -268,7 +268,8 @@ async def _direct_route(
 
 async def open_sshd_tunnel(client: Client, node: str) -> Tunnel:
     """Opens a tunnel through the mesh to the sshd of a node's host. Raises Refused or Unreachable."""
-    return await client.link.tunnel(CONNECT, TargetRequest(target=node), CONNECT_TIMEOUT_S)
+    request = await client.with_ticket(CONNECT, TargetRequest(target=node))
+    return await client.link.tunnel(CONNECT, request, CONNECT_TIMEOUT_S)
 
 
 async def _sshd_key(client: Client, node: str) -> tuple[str, int]:

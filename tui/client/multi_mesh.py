@@ -105,6 +105,7 @@ class MultiMeshClient(Client):
         self.link = primary.link
         self.hello = primary.hello
         self.entry = primary.entry
+        self.tickets = primary.tickets
         self.through = primary.through
         self.own_id = primary.own_id
         self.read_only_reason = primary.read_only_reason
@@ -215,10 +216,10 @@ class MultiMeshClient(Client):
         self.record_node_meshes([node])
         return node
 
-    async def last(self, name: str, mesh: str | None = None) -> NodePage:
+    async def last(self, name: str, mesh: str | None = None, *, whole_report: bool = False) -> NodePage:
         if mesh:
-            return await super().last(name, mesh)
-        return await self._look_up(name, lambda client: client.last(name, mesh))
+            return await super().last(name, mesh, whole_report=whole_report)
+        return await self._look_up(name, lambda client: client.last(name, mesh, whole_report=whole_report))
 
     async def _look_up(self, name: str, request: Callable[[Client], Awaitable[T]]) -> T:
         """Sends a lookup by node name to each connected mesh in turn, and returns the first match."""

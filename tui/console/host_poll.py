@@ -155,12 +155,12 @@ class HostPoll:
 async def _request_page(client: Client, row: NodeRow) -> NodePage:
     """Fetches a node's details. If it has left the member list, falls back to what other nodes stored about it."""
     try:
-        return await client.node(row.id)
+        return await client.node(row.id, whole_report=row.state == "dead")
     except Refused as error:
         if error.code != "gone":
             raise
         try:
-            return await client.last(row.name, row.mesh)
+            return await client.last(row.name, row.mesh, whole_report=True)
         except QuarterdeckError:
             raise error from None
 

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import discovery.links  # noqa: F401  # isort: skip  (imports asyncssh through asyncssh_import)
 
+import contextlib
 import shlex
 import stat
 import sys
+from collections.abc import Iterator
+from contextvars import ContextVar
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -20,6 +23,7 @@ PASSPHRASE_TRIES = 3
 PUBLIC_MAX_BYTES = 64 * 1024
 _private_keys: dict[bytes, asyncssh.SSHKey] = {}
 """Decrypted keys by file content, so that a command prompts for each passphrase only once."""
+_may_prompt = ContextVar("may_prompt", default=True)
 
 
 @dataclass(frozen=True)
@@ -151,6 +155,16 @@ def _read_private_file(path: Path) -> bytes:
         ) from error
 
 
+@contextlib.contextmanager
+def without_prompts() -> Iterator[None]:
+    """Makes a key that needs its passphrase fail to load, as if there were no terminal."""
+    token = _may_prompt.set(False)
+    try:
+        yield
+    finally:
+        _may_prompt.reset(token)
+
+
 def _ask_passphrase(path: Path, cause: Exception) -> str:
     import getpass
 
@@ -160,7 +174,7 @@ def _ask_passphrase(path: Path, cause: Exception) -> str:
         has_terminal = sys.stdin is not None and sys.stdin.isatty()
     except ValueError:
         has_terminal = False
-    if not has_terminal:
+    if not has_terminal or not _may_prompt.get():
         raise LocalError(
             f"operator key {path}: has a passphrase, and there is no terminal to ask for it; add the key to an ssh-agent"
         ) from cause

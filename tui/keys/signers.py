@@ -39,7 +39,7 @@ from discovery.links import (
 )
 from discovery.rpc import Method, Request, Response
 from discovery.wording import install_advice
-from tui.keys.key_files import load_key_pair, read_public
+from tui.keys.key_files import load_key_pair, read_public, without_prompts
 
 logger = logging.getLogger(__name__)
 
@@ -252,6 +252,19 @@ async def login_keys(home: Home, operator_key: Path | None) -> list[Any]:
     if len(key_pairs) == 1:
         _require_token_support(*key_pairs[0])
     return [pair for pair, _ in key_pairs]
+
+
+async def login_signers(home: Home, operator_key: Path | None) -> list[KeySigner]:
+    """Returns a signer for each key that a login would try."""
+    key_pairs = await _find_key_pairs(home, operator_key, always_use_agent=True)
+    return [KeySigner(pair, label) for pair, label in key_pairs]
+
+
+async def unattended_signers(home: Home, operator_key: Path | None) -> list[KeySigner]:
+    """Returns signers for the preferred keys, except hardware tokens. Raises LocalError if a passphrase is needed."""
+    with without_prompts():
+        key_pairs = await _find_key_pairs(home, operator_key)
+    return [KeySigner(pair, label) for pair, label in key_pairs if not pair.algorithm.startswith(b"sk-")]
 
 
 def _no_key_error(home: Home) -> Refused:

@@ -110,7 +110,7 @@ class JobFollower:
                 async with asyncio.timeout(OUTPUT_TIMEOUT_S):
                     client = await self._connected_client()
                     request = JobOutputRequest(job=self._job_id, node=node)
-                    async for item in client.link.stream(JOB_OUTPUT, request):
+                    async for item in client.stream(JOB_OUTPUT, request):
                         items.append(item)
                 return items
             except Refused as error:

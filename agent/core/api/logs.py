@@ -82,6 +82,14 @@ class ServiceNamedResponse(TypedDict):
 
 SERVICE_NAMED = Method("service_named", ServiceNamedRequest, ServiceNamedResponse)
 """Expands the short name of a service to its full name."""
+
+
+class LogCause(TypedDict):
+    line: str
+
+
+LOG_CAUSE = Method("log_cause", ServiceNamedRequest, LogCause)
+"""Returns the one log line that best explains why a container has failed, for a notification."""
 NO_GUEST_LOG = "a guest keeps its own logs; an agent inside it can read them"
 JOURNAL = "journal"
 """Log name for the journal of all services of a host, unless a service has this name."""

@@ -116,6 +116,8 @@ class NodePage(TypedDict):
 
 class NodeRequest(TypedDict):
     id: str
+    whole_report: NotRequired[bool]
+    """Makes the client add a ticket, without which other nodes return only an excerpt of a dead node's last report."""
 
 
 NODE = Method("node", NodeRequest, NodePage)
@@ -126,6 +128,7 @@ class LastRequest(TypedDict):
     name: str
     mesh: NotRequired[str | None]
     """Selects the agent in a client of several meshes."""
+    whole_report: NotRequired[bool]
 
 
 LAST = Method("last", LastRequest, NodePage)

@@ -26,6 +26,8 @@ class Hello(AgentIdentity):
     nonce: str
     """A nonce for the caller's first op on this agent."""
     wall_ms: int
+    key: NotRequired[str]
+    """Fingerprint of the caller's key."""
 
 
 HELLO = Method("hello", Empty, Hello)

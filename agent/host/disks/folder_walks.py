@@ -10,7 +10,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from agent.core.lists.disks import DU, DU_TIMEOUT_S, ENTRIES, ENTRIES_MAX, FULL, HANGING, ListedEntry
+from agent.core.lists.disks import DU, DU_TIMEOUT_S, ENTRIES, ENTRIES_MAX, FILLING, FULL, HANGING, ListedEntry
 from agent.core.lists.listing import Query, Report
 from agent.core.ops.message import role_suffices
 from agent.core.quantities import size_text
@@ -75,8 +75,9 @@ class FolderWalks:
     async def report(self, query: Query) -> Report[ListedEntry]:
         """Returns the largest files and folders in `query.path`, for `qd du`.
 
-        A `brief` query uses the result of a background scan, and gets no rows if none is available. Raises Refused if
-        the request isn't allowed, the path can't be read, or too many scans are running.
+        A `brief` query is for a notification, and needs no operator. It gets rows only for the mount point of a full or
+        filling disk, from a background scan. Raises Refused if the request isn't allowed, the path can't be read, or
+        too many scans are running.
         """
         path = query.path
         if not path:
@@ -84,6 +85,10 @@ class FolderWalks:
         require_max_role(self._name, self._max_role, DU.role)
         self._check_path(path)
         if query.brief:
+            if not any(
+                each.row.mount == path and each.row.state in (FULL, FILLING) for each in self._disks.disks
+            ):
+                return Report([])
             sizes = await self._cached_sizes(path)
         else:
             sizes = await self._new_sizes(path, query.limit or ENTRIES)

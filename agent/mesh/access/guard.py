@@ -11,20 +11,24 @@ from weakref import WeakKeyDictionary
 
 import msgspec
 
+from agent.core.ops.message import role_suffices
 from agent.core.redaction import Redact, mask_fields
 from agent.core.restrictions import METHOD_EFFECTS, Effect, require_allowed
 from agent.core.rights import (
     ADMIN,
+    FORWARDERS,
     MEMBER,
     MESH,
     OP,
     OPERATE,
     RIGHTS,
     Right,
-    has_role,
+    quote_role,
     require_max_role,
     require_role,
 )
+from agent.core.tickets import KEY, Requester, requester
+from agent.mesh.access.requesters import Requesters
 from agent.process.masking import Source
 from discovery.errors import LocalError, Refused
 from discovery.identity import id_text
@@ -52,7 +56,9 @@ class Guard:
         record: RecordRefusal | None = None,
         is_expelled: Callable[[int], bool] = lambda node: False,
         restriction: str = "",
+        requesters: Requesters | None = None,
     ) -> None:
+        self._requesters = requesters
         self._is_expelled = is_expelled
         self._node = node
         self._name = name
@@ -82,11 +88,16 @@ class Guard:
 
         @wraps(serve)
         def check_and_serve(link: Link, params: object, *tunnel: Tunnel) -> Any:
-            self._check(right, effect, link, params)
-            response = serve(link, params, *tunnel)
+            arguments = params if isinstance(params, dict) else {}
+            # Each request has a task, and so a context, of its own.
+            requester.set(self._identify(right, link, arguments))
+            self._check(right, effect, link, arguments)
+            if KEY in arguments:
+                params = {key: value for key, value in arguments.items() if key != KEY}
+            response = self._while_accepted(serve(link, params, *tunnel), link)
 
             redact = None
-            if right.redact and not has_role(link.login, OPERATE):
+            if right.redact and not role_suffices(self._quote_role(right, link, arguments), OPERATE):
                 redact = right.redact
             if self._masks and redact is None and not tunnel:
                 redact = self._masks.get(link)
@@ -98,9 +109,30 @@ class Guard:
 
         return TunnelHandler(check_and_serve) if isinstance(handler, TunnelHandler) else check_and_serve
 
-    def _check(self, right: Right, effect: Effect | None, link: Link, params: object) -> None:
+    def _identify(self, right: Right, link: Link, arguments: Mapping[str, object]) -> Requester:
+        if self._requesters is None or not (right.operator or right.has_quotes):
+            return Requester()
+        return self._requesters.identify(link, arguments)
+
+    def _quote_role(self, right: Right, link: Link, arguments: Mapping[str, object]) -> str | None:
+        is_about_this_node = right.node_key and arguments.get(right.node_key) == id_text(self._node)
+        if link.login.kind in FORWARDERS or is_about_this_node:
+            return quote_role(link.login)
+        return requester.get().mesh_role
+
+    def _while_accepted(self, response: Any, link: Link) -> Any:
+        """Returns the response, which ends if the key of the request's ticket loses its role."""
+        key_line = requester.get().key_line
+        if not key_line or self._requesters is None:
+            return response
+        if isinstance(response, Awaitable):
+            return self._requesters.call_while_accepted(response, link, key_line)
+        return self._requesters.stream_while_accepted(response, link, key_line)
+
+    def _check(
+        self, right: Right, effect: Effect | None, link: Link, arguments: Mapping[str, object]
+    ) -> None:
         """Raises Refused if the call isn't allowed, and records the refusal if the method is audited."""
-        arguments = params if isinstance(params, dict) else {}
         target = arguments.get(right.node_key) if right.node_key else None
         if right.needs_admin is not None and right.needs_admin(arguments):
             right = msgspec.structs.replace(right, role=ADMIN, max_role=ADMIN)
@@ -111,6 +143,9 @@ class Guard:
             if not self._is_other_node(target):
                 require_max_role(self._name, self._max_role, right.max_role)
                 require_allowed(self._name, self._restriction, effect)
+            needed = right.operator(arguments) if right.operator else None
+            if needed is not None and link.login.kind in FORWARDERS:
+                requester.get().require(needed)
         except Refused as error:
             logger.debug("call of a %s login refused: %s", link.login.kind, error.code)
             if right.audited_as is not None and self._record_refusal is not None:

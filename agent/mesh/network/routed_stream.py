@@ -31,6 +31,7 @@ async def routed_stream(
 
     Until the first item arrives, the request may be repeated once on another route, so the method must only read.
     """
+    request = router.with_ticket(target, method, request)
     link, _ = await router.link_to(target)
     is_final = asyncio.Event()  # set when the request can no longer be repeated
     while True:

@@ -16,6 +16,7 @@ from math import inf
 from typing import Any, Literal, NamedTuple
 
 from agent.core.api.nodes import HELLO
+from agent.core.tickets import with_ticket
 from agent.mesh.network.connections import ConnectionPool
 from agent.mesh.network.direct_dialer import LATE_RESPONSE_S, DirectDialer
 from agent.mesh.network.happy_eyeballs import (
@@ -37,7 +38,7 @@ from discovery.identity import Identity
 from discovery.links import Link
 from discovery.member import Member
 from discovery.nat import is_behind_nat
-from discovery.rpc import Empty, Method, Request, Response
+from discovery.rpc import Declaration, Empty, Method, Request, Response
 
 logger = logging.getLogger(__name__)
 
@@ -128,6 +129,12 @@ class Router:
             task = shared_task(self._connecting, target.id, self._connect(target))
         return await asyncio.shield(task)
 
+    def with_ticket(
+        self, target: Member, method: Declaration[Request, Response], request: Request
+    ) -> Request:
+        """Returns the request with the ticket of the request that this node is serving, if the method needs it."""
+        return with_ticket(self._identity, target, method, request)
+
     async def call(
         self, target: Member, method: Method[Request, Response], request: Request, timeout_s: float
     ) -> tuple[Response, Via]:
@@ -136,6 +143,7 @@ class Router:
         A link's network path can fail silently. If the link stops responding, the request is repeated on another route,
         and the first response wins. The method must therefore be idempotent, as ops are through their id.
         """
+        request = self.with_ticket(target, method, request)
         link, via = await self.link_to(target)
         first = asyncio.create_task(self._call_over(target, link, via, method, request, timeout_s))
         retry: asyncio.Task[tuple[Response, Via]] | None = None

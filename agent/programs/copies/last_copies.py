@@ -8,13 +8,16 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
 from agent.chain.replication import rendezvous
 from agent.chain.replication.rendezvous import ReplicaPlacement, node_chain
 from agent.core.api.copies import KEEP_COPIES, KEPT_COPY, KeepCopiesRequest, KeptCopyRequest, KeptCopyResponse
+from agent.core.ops.message import role_suffices
+from agent.core.rights import OPERATE
+from agent.core.tickets import requester
 from agent.mesh.network.router import Router
 from agent.process.system.disk_threads import refuse_if_stalled, write_in_order
 from agent.programs.copies.copy_files import CopyFiles
@@ -32,6 +35,9 @@ SEND_TIMEOUT_S = 5.0
 FIND_TIMEOUT_S = 2.0
 FIND_BATCH_SIZE = 8
 FIND_NODES_MAX = 32
+
+Excerpt = Callable[[str, bytes], bytes | None]
+"""Takes the name and content of a part. Returns what a member may read of it without an operator's ticket, or None."""
 
 
 class Part(NamedTuple):
@@ -55,7 +61,8 @@ class Copy(NamedTuple):
 class LastCopies:
     """Sends this node's backups, stores the backups of other nodes, and retrieves the backups of dead nodes."""
 
-    def __init__(self, folder: Path, node_id: int, swim: Swim, router: Router) -> None:
+    def __init__(self, folder: Path, node_id: int, swim: Swim, router: Router, excerpt: Excerpt) -> None:
+        self._excerpt = excerpt
         self._files = CopyFiles(folder)
         self._node_id = node_id
         self._swim = swim
@@ -153,6 +160,8 @@ class LastCopies:
 
     async def _serve_read(self, link: Link, request: KeptCopyRequest) -> KeptCopyResponse:
         data, age_ms = self._files.read(request["node"], request["part"]) or (None, None)
+        if data is not None and not role_suffices(requester.get().mesh_role, OPERATE):
+            data = self._excerpt(request["part"], data)
         return {"data": data, "age_ms": age_ms}
 
     def methods(self) -> dict[str, Handler]:

@@ -44,6 +44,7 @@ METHODS_WITHOUT_EFFECT = {
         own_unconfirmed own_unsendable own_unwatched own_usage own_lock_out own_kept_out own_operators own_images""",
     "leave out the part that the node refuses": "own_search test_alert own_test_contact probe_checks",
     "read folder sizes or probe an address, for the role `operate`": "own_du own_reach own_suggestions",
+    "quote one line about a failure": "log_cause",
     "is only for the machine's own user": "self_test",
     "use only the node's state folder": """tail artifact pulls blob blob_list blob_suspect fetch fetch_list
         fetch_suspect chain_vectors chain_pull chain_push chain_trace chain_latest holdings holdings_changed place

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from agent.core.ops.message import VERBS, role_suffices
-from agent.core.rights import MEMBER, OBSERVE, OP, RIGHTS, effective_role
+from agent.core.rights import MEMBER, OBSERVE, OP, RIGHTS, quote_role
 from discovery.member import MAX_ROLES
 from tests.manual import page_with
 
@@ -26,7 +26,7 @@ METHODS = {
     "doctor": ("doctor",),
     "deploy": ("greet",),
     "get": ("artifact", "fetch"),
-    "logs": ("daemon_log", "service_log", "service_named"),
+    "logs": ("daemon_log", "service_log", "service_named", "log_cause"),
     "logs NODE/run:ID": ("job_output",),
     "images update": ("image_plan",),
     "reboot --dry-run": ("job_obstacles",),
@@ -109,4 +109,4 @@ def test_role_on_a_host_is_the_lower_of_the_logins_and_the_hosts(
     kind: str, role: str | None, max_role: str, here: str | None
 ) -> None:
     login: Any = SimpleNamespace(kind=kind, role=role)
-    assert effective_role(login, max_role) == here
+    assert quote_role(login, max_role) == here

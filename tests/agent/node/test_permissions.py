@@ -74,10 +74,13 @@ OPERATING, NODES_THAT_OPERATE = PEOPLE - {"observer"}, {"member", "mesh that ope
 METHODS: dict[str, set[str]] = {
     **dict.fromkeys(("hello", "challenge", "op", "known_keys", "spec", "relay"), ANYBODY),
     **dict.fromkeys(("node", "events", "follow", "run", "run_resume", "copy", "confirm_change"), ANYBODY),
-    **dict.fromkeys(
-        ("daemon_log", "service_log", "service_named", "connect", "sshd"), OPERATING | NODES_THAT_OPERATE
-    ),
-    **dict.fromkeys(("own_services", "own_processes", "own_du", "own_alerts"), NODES_THAT_OPERATE),
+    **dict.fromkeys(("daemon_log", "service_log", "connect", "sshd"), OPERATING),
+    "service_named": OPERATING | NODES_THAT_OPERATE,
+    "log_cause": MEMBER,
+    "last": PEOPLE,
+    **dict.fromkeys(("own_services", "own_alerts"), NODES_THAT_OPERATE),
+    # No node may call these without an operator's ticket.
+    **{f"own_{name}": set() for name in ("processes", "du", "usage", "config", "suggestions", "reach")},
     "own_patches": NODES_THAT_OPERATE,
     "patches": PEOPLE,
     "own_images": NODES_THAT_OPERATE,
@@ -88,11 +91,8 @@ METHODS: dict[str, set[str]] = {
     "own_checks": NODES_THAT_OPERATE,
     **dict.fromkeys(("services", "alerts", "alert_rules", "unsendable", "search"), PEOPLE),
     "own_unsendable": MEMBER,
-    "own_usage": MEMBER,
     "config": OPERATING,
-    "own_config": MEMBER,
     "suggestions": OPERATING,
-    "own_suggestions": MEMBER,
     "own_search": MEMBER | MESHES,
     "job_obstacles": OPERATING | MEMBER,
     "test_alert": OPERATING | MEMBER,
@@ -108,11 +108,9 @@ METHODS: dict[str, set[str]] = {
         PEOPLE,
     ),
     **dict.fromkeys(("specs", "spec_text", "changes", "jobs", "unwatched", "defects"), PEOPLE),
-    **dict.fromkeys(("own_reach", "own_changes", "own_unconfirmed", "own_defects"), MEMBER),
+    **dict.fromkeys(("own_changes", "own_unconfirmed", "own_defects"), MEMBER),
     **dict.fromkeys(("artifact_put", "fetch", "fetch_list", "fetch_suspect", "invite"), PEOPLE),
-    **dict.fromkeys(
-        ("last", "tail", "artifact", "blob", "blob_list", "blob_suspect", "pulls"), PEOPLE | MEMBER
-    ),
+    **dict.fromkeys(("tail", "artifact", "blob", "blob_list", "blob_suspect", "pulls"), PEOPLE | MEMBER),
     **dict.fromkeys(
         (
             "directory",
@@ -138,8 +136,8 @@ METHODS: dict[str, set[str]] = {
     "checks": PEOPLE,
     "job_lacks": MEMBER,
     "connect_back": MEMBER,
-    "image_plan": {"home", "admin"} | MEMBER,
-    "job_output": {"home", "admin"} | MEMBER,
+    "image_plan": {"home", "admin"},
+    "job_output": {"home", "admin"},
     **dict.fromkeys(("keep_copies", "kept_copy"), MEMBER),
     **dict.fromkeys(("snapshot", "newest_snapshot", "offer_snapshot"), MEMBER),
     **dict.fromkeys(("machine", "inventory", "ages", "watched_meshes"), MEMBER),
@@ -179,7 +177,7 @@ async def may_call(handler: Any, login: Login) -> bool:
             else:
                 await answer
     except Refused as error:
-        return error.code not in ("login", "role")
+        return error.code not in ("login", "role", "old_build")
     except (QuarterdeckError, TimeoutError, StopAsyncIteration, AttributeError):
         return True
     return True

@@ -46,7 +46,9 @@ def call(
         lists = Lists(me, FanoutOver(members, answer))
         for spec in LISTS.values():
             lists.serve(spec, read)
-        served: Any = lists.methods()[method](SimpleNamespace(login=SimpleNamespace(kind="home")), params)
+        served: Any = lists.methods()[method](
+            SimpleNamespace(login=SimpleNamespace(kind="home", role=None)), params
+        )
         return [part async for part in served] if hasattr(served, "__anext__") else [await served]
 
     return asyncio.run(main())

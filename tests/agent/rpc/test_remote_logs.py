@@ -9,6 +9,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from agent.core.api.logs import SERVICE_LOG, LogMessage, ServiceLogRequest
+from agent.core.tickets import Requester, Ticket, requester
 from agent.rpc import remote_logs
 from discovery.errors import Unreachable
 from discovery.identity import id_text
@@ -34,6 +35,7 @@ def test_request_to_a_frozen_agent_ends_when_the_node_is_declared_dead(
     )
 
     async def read() -> None:
+        requester.set(Requester("operate", "operate", Ticket(b"", "")))
         await anext(logs.stream(Mock(), id_text(2), SERVICE_LOG, ServiceLogRequest(name="web"), "web"))
 
     with pytest.raises(Unreachable, match="stopped responding"):

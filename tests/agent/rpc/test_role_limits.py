@@ -8,6 +8,7 @@ import pytest
 
 from agent.core.lists import LISTS
 from agent.core.lists.listing import Report
+from agent.core.tickets import Requester, requester
 from agent.rpc.audit_methods import AuditMethods
 from agent.rpc.chain_methods import ChainMethods
 from agent.rpc.lists import Lists
@@ -53,6 +54,7 @@ async def list_daemons(method, kind, role, max_role, params):
     lists = Lists(SimpleNamespace(name="me", mesh="lab", id=9, settings=settings), FanoutOver([], None))
     for spec in LISTS.values():
         lists.serve(spec, read)
+    requester.set(Requester(role, role))
     served = lists.methods()[method](link(kind, role), params)
     responses = [part async for part in served] if hasattr(served, "__anext__") else [await served]
     return responses[0]["rows"]

@@ -10,6 +10,7 @@ import pytest
 
 from agent.core.api.search import SEARCH
 from agent.core.lists.listing import Listing, Query
+from agent.core.tickets import Requester, requester
 from agent.core.unanswered import Unanswered
 from agent.host.log_query import LogQuery
 from agent.rpc.search_hits import HITS_MAX, RESERVED_PER_KIND, TEXT_CHARS, Hits, newest_hits
@@ -146,6 +147,7 @@ def search(
             changes,
         )
         link: Any = SimpleNamespace(login=SimpleNamespace(kind="op", role=role))
+        requester.set(Requester(role, role))
         return [frame async for frame in SEARCH.serve(methods.search)[SEARCH.name](link, params)]
 
     return asyncio.run(main())

@@ -51,8 +51,13 @@ def test_sshd_needs_role_operate_and_records_refusals(method: str) -> None:
 
     found = {who: refusal(kind, role) for who, kind, role in LOGINS}
     may = {who for who, code in found.items() if code == "gone"}
-    assert may == {"member", "home", "operator", "admin", "mesh that operates"}
-    assert {who for who, code in found.items() if code == "role"} == {"observer", "mesh"}
+    assert may == {"home", "operator", "admin"}
+    assert {who for who, code in found.items() if code == "role"} == {
+        "observer",
+        "member",
+        "mesh",
+        "mesh that operates",
+    }
 
 
 def test_exec_over_mesh_login_needs_role_operate(tmp_path: Path) -> None:

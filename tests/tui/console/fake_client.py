@@ -99,13 +99,13 @@ class FakeClient:
                 raise frame
             yield frame
 
-    async def node(self, node_id: str) -> dict[str, Any]:
+    async def node(self, node_id: str, *, whole_report: bool = False) -> dict[str, Any]:
         self.asked.append(node_id)
         if isinstance(self.doc, Exception):
             raise self.doc
         return self.doc
 
-    async def last(self, name: str, mesh: str | None = None) -> dict[str, Any]:
+    async def last(self, name: str, mesh: str | None = None, *, whole_report: bool = False) -> dict[str, Any]:
         raise Refused("gone", f"{name}: nobody keeps anything of it")
 
     async def fetch(self, spec: ListSpec[Any], query: Query | None = None) -> Listing:

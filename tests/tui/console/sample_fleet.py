@@ -367,7 +367,7 @@ class SampleClient(FakeClient):
             listing.rows[:] = [row for row in listing.rows if row.get("failing")]
         return listing
 
-    async def node(self, node_id: str) -> Row:
+    async def node(self, node_id: str, *, whole_report: bool = False) -> Row:
         page = await super().node(node_id)
         row = self.nodes[node_id]
         page = page | {

@@ -168,7 +168,7 @@ def test_slow_list_delays_no_other_panel_and_never_looks_healthy():
 @pytest.mark.slow
 def test_dead_host_blames_no_change_that_cannot_be_the_cause():
     class ChangedHost(SampleClient):
-        async def node(self, node_id):
+        async def node(self, node_id, *, whole_report=False):
             changes = [
                 {"kind": "command", "op": "tag", "text": "tag rack=3", "before_ms": 2000},
                 {"kind": "command", "op": "run", "text": "nft flush", "before_ms": 9000},
@@ -185,7 +185,7 @@ def test_dead_host_blames_no_change_that_cannot_be_the_cause():
 @pytest.mark.slow
 def test_change_keeps_its_time_before_a_failure_when_a_disk_fills_later():
     class FullHost(SampleClient):
-        async def node(self, node_id):
+        async def node(self, node_id, *, whole_report=False):
             page = await super().node(node_id)
             # The file changed 243 s ago, and the agent dates it against the disk's problem.
             return page | {"changes": [page["changes"][0] | {"before_ms": 233_000}]}
@@ -268,7 +268,7 @@ class ReportingHost(SampleClient):
         super().__init__()
         self._reported = lists
 
-    async def node(self, node_id):
+    async def node(self, node_id, *, whole_report=False):
         page = await super().node(node_id)
         return page | {"daemons": [], "last_seen": page.get("last_seen", {}) | self._reported}
 
@@ -338,7 +338,7 @@ def test_stopped_container_engine_is_named():
 @pytest.mark.slow
 def test_daemon_has_its_usage_and_a_failure_with_only_an_age_has_a_time():
     class LiveNode(SampleClient):
-        async def node(self, node_id):
+        async def node(self, node_id, *, whole_report=False):
             failure = {"source": "daemon", "target": "queue", "reason": "exit status 9", "age_ms": 20_000}
             return await super().node(node_id) | {"recent_failures": [failure]}
 

@@ -6,6 +6,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from agent.chain.admin.secrets import Secret
+from agent.core.tickets import Requester
 from agent.mesh.access.guard import Guard
 from agent.rpc.mask_secrets import mask_secrets
 from agent.secrets.envelope import digest_of, seal
@@ -81,7 +82,8 @@ def test_refused_tunnel_is_not_served_and_is_audited_with_its_target():
 def test_response_with_a_quote_is_redacted_only_below_operate(method):
     key = {"node": "why", "last": "did", "audit": "rows"}.get(method, "events")
     kind = "mesh" if method == "own_events" else "op"
-    handler = protected(Guard(OWN, "web-1"), method, {key: [QUOTING_EVENT]})
+    requesters = Mock(identify=lambda link, params: Requester(link.login.role, link.login.role))
+    handler = protected(Guard(OWN, "web-1", requesters=requesters), method, {key: [QUOTING_EVENT]})
     assert asyncio.run(handler(link("observe", kind), {}))[key][0]["reason"] is None
     assert asyncio.run(handler(link("operate", kind), {}))[key][0]["reason"] == "a private line"
 

@@ -8,6 +8,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from agent.programs.copies.last_copies import FIND_NODES_MAX, LastCopies
+from agent.programs.host_report import report_excerpt
 from discovery.rpc import Method
 
 ME, DEAD = 1, 2
@@ -34,7 +35,7 @@ class Mesh:
 
     def copies_of(self, node: int, folder: Path) -> LastCopies:
         mesh: Any = self
-        return LastCopies(folder, node, mesh, mesh)
+        return LastCopies(folder, node, mesh, mesh, report_excerpt)
 
 
 def test_copies_are_found_at_those_who_kept_them_also_after_others_came(tmp_path: Path) -> None:

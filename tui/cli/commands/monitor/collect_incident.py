@@ -206,8 +206,8 @@ class IncidentCollector:
         async with self._request_slots:
             with log_and_ignore(logger, "reading a node's page", QuarterdeckError):
                 if row.away:
-                    return await self._client.last(row.name, row.mesh)
-                return await self._client.node(row.id)
+                    return await self._client.last(row.name, row.mesh, whole_report=True)
+                return await self._client.node(row.id, whole_report=row.state == "dead")
         return None
 
     async def _read_logs(self, rows: Iterable[Row], redact: Callable[[str], str]) -> list[ServiceLog]:

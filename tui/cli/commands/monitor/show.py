@@ -164,7 +164,7 @@ async def _read_page(resolver: TargetResolver, text: str) -> NodePage:
     try:
         target = await resolver.via_own_mesh(await resolver.resolve(text))
         for _ in range(PAGE_ATTEMPTS):
-            page = await target.client.node(target.id)
+            page = await target.client.node(target.id, whole_report=target.state == "dead")
             is_complete = page.get("told_by") in (None, target.name)
             if is_complete or page["node"].get("state") in (None, "dead"):
                 break
@@ -176,7 +176,7 @@ async def _read_page(resolver: TargetResolver, text: str) -> NodePage:
         logger.debug("the node is gone; requesting its last stored page")
         try:
             client = await resolver.primary_client()
-            return await client.last(text)
+            return await client.last(text, whole_report=True)
         except Refused:
             raise error from None
 
