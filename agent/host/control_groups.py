@@ -59,6 +59,13 @@ def cpu_limits(cgroups: Path = CGROUPS, own: Path = OWN_CGROUPS) -> list[Limit]:
     return limits
 
 
+def container_cpu_us(container_id: str, table: Path, cgroups: Path = CGROUPS) -> int | None:
+    """Returns the CPU time of a container, given /proc/PID/cgroup of one of its processes; None if unreadable."""
+    groups = reversed(_own_and_parent_groups("cpu", cgroups, table))
+    times = (_cpu_used(group, is_v1, cgroups) for group, is_v1 in groups if container_id in group.name)
+    return next((used_us for used_us in times if used_us is not None), None)
+
+
 def _own_and_parent_groups(controller: str, cgroups: Path, own: Path) -> Sequence[tuple[Path, bool]]:
     """Returns (folder, is_v1) for this process's cgroup and each of its ancestors."""
     try:

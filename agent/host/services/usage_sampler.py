@@ -11,9 +11,11 @@ import time
 from collections import Counter
 from collections.abc import Callable, Mapping
 from heapq import nlargest
+from pathlib import Path
 
 from agent.chain.journal.service_rollup import Period, ServiceUsage
 from agent.chain.journal.usage_records import KEY, Usage, UsageWriter
+from agent.host.control_groups import container_cpu_us
 from agent.host.services.largest_processes import TICKS_PER_SECOND, CounterReader, ProcessCounters
 from agent.host.services.process_owners import ProcessOwners
 from agent.host.services.process_table import Process, ProcessScan, read_process, read_text
@@ -72,6 +74,8 @@ class UsageSampler:
         self._uses: dict[int, ProcessCounters] = {}
         self._processes: Mapping[int, Process] = {}
         self._names: dict[int, str] = {}
+        self._container_ticks: dict[str, int] = {}
+        """CPU time of each container's cgroup at the last scan, by container id."""
         self._top = _Totals()
         self._services = _Totals()
         self._load = Vitals()
@@ -108,6 +112,7 @@ class UsageSampler:
         else:  # the first scan is only the baseline for CPU time
             self._period_started_at = scan.at
             ticks = {}
+        self._charge_containers(scan, ticks)
 
         by_name: dict[str, list[Process]] = {}
         for pid, process in scan.processes.items():
@@ -119,6 +124,28 @@ class UsageSampler:
         self._processes = scan.processes
         self._names = names
         self._read_at = scan.at
+
+    def _charge_containers(self, scan: ProcessScan, ticks: dict[int, int]) -> None:
+        """Moves the CPU time of each container's exited `docker exec` commands to the container's main process.
+
+        The kernel adds that time to the engine's process that started the commands. Only the cgroup shows where it went.
+        """
+        members: dict[str, list[Process]] = {}
+        for process in scan.processes.values():
+            if process.container is not None:
+                members.setdefault(process.container, []).append(process)
+        before = self._container_ticks
+        self._container_ticks = {}
+        for container, processes in members.items():
+            main = min(processes, key=lambda process: process.start)
+            used_us = container_cpu_us(container, Path(f"/proc/{main.pid}/cgroup"))
+            if used_us is None:
+                continue
+            total = self._container_ticks[container] = round(used_us * TICKS_PER_SECOND / 1e6)
+            unseen = total - before.get(container, total) - sum(ticks.get(each.pid, 0) for each in processes)
+            if unseen > 0:
+                ticks[main.pid] = ticks.get(main.pid, 0) + unseen
+                ticks[main.parent] = max(0, ticks.get(main.parent, 0) - unseen)
 
     def _scan(self, uses: Mapping[int, ProcessCounters], survivors: set[int]) -> ProcessScan:
         """Reads the details of each process in `uses` from /proc.

@@ -9,7 +9,7 @@ import pytest
 
 from agent.host import vitals
 from agent.host.capacity import capacity
-from agent.host.control_groups import cpu_limits, memory_limits
+from agent.host.control_groups import container_cpu_us, cpu_limits, memory_limits
 from agent.host.vitals import ProcessorLoad
 from tests.virtual_clock import VirtualClock
 
@@ -106,3 +106,22 @@ def test_cpu_of_the_processors_that_a_node_may_use_counts(
         (tmp_path / "stat").write_text("cpu all\n" + "".join(lines))
         found = load.permille()
     assert found == 980
+
+
+@pytest.mark.parametrize(
+    ("table", "file", "content"),
+    [
+        (
+            "0::/system.slice/docker-ID.scope/init.scope",
+            "system.slice/docker-ID.scope/cpu.stat",
+            "usage_usec 7000\n",
+        ),
+        ("3:cpu,cpuacct:/docker/ID\n0::/docker/ID", "cpuacct/docker/ID/cpuacct.usage", "7000000\n"),
+    ],
+)
+def test_cpu_time_of_a_container_is_that_of_its_outermost_cgroup(tmp_path, table, file, content) -> None:
+    (tmp_path / "cgroup").write_text(table)
+    assert container_cpu_us("ID", tmp_path / "cgroup", tmp_path) is None
+    (tmp_path / file).parent.mkdir(parents=True)
+    (tmp_path / file).write_text(content)
+    assert container_cpu_us("ID", tmp_path / "cgroup", tmp_path) == 7000

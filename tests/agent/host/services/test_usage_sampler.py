@@ -11,9 +11,12 @@ import pytest
 
 from agent.chain.journal.service_rollup import Period
 from agent.chain.journal.usage_records import KEY
-from agent.host.services.largest_processes import ProcessCounters
-from agent.host.services.process_table import ProcessScan
+from agent.host.services import usage_sampler
+from agent.host.services.largest_processes import TICKS_PER_SECOND, ProcessCounters
+from agent.host.services.process_owners import ProcessOwners
+from agent.host.services.process_table import Process, ProcessScan
 from agent.host.services.usage_sampler import UsageSampler, used_ticks
+from agent.process.machine import machine
 
 
 def test_time_of_children_that_ended_counts_once_for_their_parent() -> None:
@@ -58,3 +61,26 @@ def test_service_that_worked_is_in_the_next_record_and_only_there(records_top: b
         return
     (cpu, memory), *_ = (figures for name, *figures in first[KEY][3] if name == "mine")
     assert cpu > 0 and memory > 100 and second == {}
+
+
+def test_time_of_docker_exec_counts_for_the_container_and_not_for_its_shim(monkeypatch, clock) -> None:
+    shim = Process(10, 1, 10, 1, 0, 0, 0, 0, "containerd.service", None)
+    main = Process(11, 10, 11, 2, 0, 0, 0, 0, None, "id")
+    counters = {10: ProcessCounters(1, 0, 1), 11: ProcessCounters(1, 0, 2)}
+    cgroup_us = [5_000_000, 11_000_000]
+
+    async def read(reader: object) -> dict[int, ProcessCounters]:
+        return dict(counters)
+
+    monkeypatch.setattr(usage_sampler.CounterReader, "read", read)
+    monkeypatch.setattr(usage_sampler, "read_process", lambda path, pid: {10: shim, 11: main}[pid])
+    monkeypatch.setattr(usage_sampler, "container_cpu_us", lambda container, table: cgroup_us.pop(0))
+    minutes: list[Period] = []
+    sampler = UsageSampler(lambda scan: ProcessOwners(scan, {"id": "app"}, ()), minutes.append)
+    asyncio.run(sampler.sample())
+    clock.advance(60)
+    counters[10] = ProcessCounters(1, 0, 1, reaped_ticks=6 * TICKS_PER_SECOND)
+    asyncio.run(sampler.sample())
+    sampler.take()
+    cores = {name: usage.cpu * machine().cores() for name, usage in minutes[0].services.items()}
+    assert cores == {"container:app": pytest.approx(0.1, rel=0.01), "unit:containerd.service": 0}
