@@ -5,7 +5,18 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from agent.core import formatting
-from agent.core.lists.disks import DISKS, FILLING, FULL, HANGING, MISSING, OK, READ_ONLY, STATES, ListedDisk
+from agent.core.lists.disks import (
+    DAMAGED,
+    DISKS,
+    FILLING,
+    FULL,
+    HANGING,
+    MISSING,
+    OK,
+    READ_ONLY,
+    STATES,
+    ListedDisk,
+)
 from agent.core.safe_text import shorten_reason
 from agent.views.cells import load_role
 from agent.views.du import folder_locator
@@ -16,7 +27,15 @@ from agent.views.table import Column
 from agent.views.view_spec import PolledView
 
 SIGNS = States(
-    {MISSING: "dead", HANGING: "dead", READ_ONLY: "dead", FULL: "dead", FILLING: "degraded", OK: "alive"},
+    {
+        MISSING: "dead",
+        HANGING: "dead",
+        READ_ONLY: "dead",
+        FULL: "dead",
+        DAMAGED: "dead",
+        FILLING: "degraded",
+        OK: "alive",
+    },
     counted=STATES[:-1],
 )
 

@@ -14,22 +14,29 @@ MISSING = "missing"
 HANGING = "hanging"
 READ_ONLY = "read_only"
 FULL = "full"
+DAMAGED = "damaged"
 FILLING = "filling"
 OK = "ok"
-STATES = (MISSING, HANGING, READ_ONLY, FULL, FILLING, OK)
+STATES = (MISSING, HANGING, READ_ONLY, FULL, DAMAGED, FILLING, OK)
 """States of a file system, the worst first."""
 STATE_PHRASES = {
     MISSING: "is missing",
     HANGING: "hangs",
     READ_ONLY: "has turned read-only",
     FULL: "is full",
+    DAMAGED: "is damaged",
     FILLING: "is filling up",
 }
 """The phrase that follows a file system's name in messages, by state."""
 _STATUS_TEXTS = {READ_ONLY: "read-only", FILLING: "filling up"}
-_TITLE_SUFFIXES = {MISSING: " is missing", READ_ONLY: " is read-only", HANGING: " hangs"}
+_TITLE_SUFFIXES = {
+    MISSING: " is missing",
+    READ_ONLY: " is read-only",
+    HANGING: " hangs",
+    DAMAGED: " is damaged",
+}
 """Suffixes of alert titles, for the states that the alert's name `disk full` doesn't describe."""
-_FAILING = (FULL, READ_ONLY, HANGING, MISSING)
+_FAILING = (FULL, READ_ONLY, HANGING, MISSING, DAMAGED)
 _FULL_ADVICE = "If this is normal: `qd ack` it, or raise disk_full in a [[host]] (`qd edit`)"
 WANTED_BY_FSTAB = "fstab wants it mounted; what is written there now fills the disk below"
 """The reason that hosts report for an unmounted fstab entry. It is compared exactly."""
@@ -88,8 +95,6 @@ def disk_problems(disk: ListedDisk) -> Iterator[Problem]:
     """Yields one `Problem` that describes a file system's health. Its rank is HEALTHY if nothing is wrong."""
     state = "" if disk.state == OK else disk.state
     status = _STATUS_TEXTS.get(state, state)
-    if not status and disk.errors:
-        status = "damaged"
 
     if state not in _TITLE_SUFFIXES and disk.mount.startswith("/"):
         command = f"qd du {shlex.quote(f'{disk.node}:{disk.mount}')}"
@@ -107,7 +112,7 @@ def disk_problems(disk: ListedDisk) -> Iterator[Problem]:
         disk.mount,
         disk.node,
         disk.node_id,
-        rank=_rank(disk, state),
+        rank=_rank(state),
         status=status,
         reason=disk.reason,
         since_ms=disk.since_ms,
@@ -123,12 +128,10 @@ def disk_problems(disk: ListedDisk) -> Iterator[Problem]:
     )
 
 
-def _rank(disk: ListedDisk, state: str) -> Rank:
+def _rank(state: str) -> Rank:
     if state in _FAILING:
         return Rank.FAILING
-    if state:
-        return Rank.WARNING
-    return Rank.NOTE if disk.errors else Rank.HEALTHY
+    return Rank.WARNING if state else Rank.HEALTHY
 
 
 def _is_out_of_space(disk: ListedDisk) -> bool:
@@ -202,6 +205,7 @@ DISKS = ListSpec(
             READ_ONLY: "{subject} on {node} is no longer read-only {after}",
             HANGING: "{subject} on {node} no longer hangs {after}",
             MISSING: "{subject} on {node} is back {after}",
+            DAMAGED: "{subject} on {node} is no longer damaged {after}",
         },
     ),
 )

@@ -8,7 +8,17 @@ from typing import NamedTuple
 
 import msgspec
 
-from agent.core.lists.disks import FILLING, FULL, HANGING, OK, READ_ONLY, STATE_PHRASES, STATES, ListedDisk
+from agent.core.lists.disks import (
+    DAMAGED,
+    FILLING,
+    FULL,
+    HANGING,
+    OK,
+    READ_ONLY,
+    STATE_PHRASES,
+    STATES,
+    ListedDisk,
+)
 from agent.core.quantities import size_text
 from agent.host.disks.block_devices import BlockState
 from agent.host.disks.file_systems import THIN_POOL, FileSystem
@@ -98,7 +108,8 @@ def evaluate_disk(
         is_read_only=is_read_only,
         became_read_only=became_read_only,
     )
-    if state == OK and sample.block.errors:
+    if state in (OK, FILLING) and sample.block.errors:
+        state = DAMAGED
         reason = f"it has had {counted(sample.block.errors, 'error')}; see `dmesg`, and check it while it is unmounted"
 
     _record_state(history, file_system.path, state, now_ms)

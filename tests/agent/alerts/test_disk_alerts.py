@@ -154,3 +154,11 @@ def test_line_that_ignores_a_dataset_works_for_a_name_that_is_not_utf_8() -> Non
         .removesuffix(' in a [[host]] with on = "node=n2" (`qd edit`)')
     )
     assert is_ignored(tomllib.loads(line)["ignore_disks"], name)
+
+
+def test_file_system_with_errors_notifies_until_it_is_repaired() -> None:
+    mesh = watched()
+    mesh.disks = [disk(2, state="damaged", errors=3, reason="it has had 3 errors")]
+    assert mesh.titles(70) == ["a: disk full: /srv on n2 is damaged"]
+    mesh.disks = [disk(2, state="ok")]
+    assert mesh.messages()[0][2].startswith("/srv on n2 is no longer damaged after")

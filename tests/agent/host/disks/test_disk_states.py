@@ -154,11 +154,11 @@ def test_errors_of_ext4_stop_it_only_if_they_grew_in_this_mounting_and_its_optio
 
     old = BlockState(errors=3, mounting="a", stops_at_errors=True)
     more = old._replace(errors=4)
-    assert after(old, more, more._replace(mounting="b")) == ["ok", "read_only", "ok"]
-    assert after(old, more._replace(stops_at_errors=False)) == ["ok", "ok"]
+    assert after(old, more, more._replace(mounting="b")) == ["damaged", "read_only", "damaged"]
+    assert after(old, more._replace(stops_at_errors=False)) == ["damaged", "damaged"]
     assert after(old._replace(is_stopped=True), old) == ["read_only"] * 2, "the log may forget it"
     (row,) = rows(DiskSample(DATA, space(0.1), block=old))
-    assert next(disk_problems(row)).rank == Rank.NOTE and "3 errors" in row.reason
+    assert next(disk_problems(row)).rank == Rank.FAILING and "3 errors" in row.reason
 
 
 def test_trouble_names_the_worst() -> None:

@@ -61,7 +61,7 @@ CONDITIONS = {
         "unit", lambda scene, unit: unit.level == FAILED and scene.is_guest(unit)
     ),
     "services kind:unit,guest state:failed": Condition("unit", lambda scene, unit: unit.level == FAILED),
-    "disks state:full,read_only,hanging,missing": _IS_FULL,
+    "disks state:full,read_only,hanging,missing,damaged": _IS_FULL,
     "disks used>75": _is_over(75),
     "disks used>97": _is_over(97),
     "disks tag.role=db used>75": _is_over(75, "tag.role=db"),
@@ -78,7 +78,7 @@ BUILTIN = {
     "unplanned reboot": {"when": "failures source:boot", "severity": "warning"},
     "service failed": {"when": "daemons failing:yes"},
     "out of memory": {"when": "failures source:oom"},
-    "disk full": {"when": "disks state:full,read_only,hanging,missing"},
+    "disk full": {"when": "disks state:full,read_only,hanging,missing,damaged"},
     "hardware failing": {"when": "hardware state:failing"},
     "check failed": {"when": "checks state:down"},
     "not watched": {"when": "unwatched lost:yes", "severity": "warning", "for": 900},
