@@ -210,7 +210,7 @@ class AlertSpec(
     for_: str | int | float | None = None
     """How long a row must match before the alert fires; at most a week. Default: 0."""
     to: Annotated[list[ContactOrUrl], Meta(max_length=16)] | None = None
-    """Contact names, or URLs without credentials. `[]` shows the alert and sends nothing."""
+    """Contact names, or URLs without credentials. `[]` sends nothing. Default: as for built-in alerts."""
     run: Annotated[list[Argument], Meta(max_length=64)] | None = None
     """A program to run on the sending node, with its arguments. It reads the alert as one line of JSON."""
     again: str | int | float | None = None
