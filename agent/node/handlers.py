@@ -114,9 +114,7 @@ class NodeHandlers:
         self._forwarder = Forwarder(context, self._resolver, federation.directory_client, network.router)
         self.fanout = self._new_fanout()
         self.lists = Lists(context, self.fanout)
-        self._local_node = LocalNode(
-            context, workload.engine, workload.assignments, workload.chains.admin, self._name_of
-        )
+        self._local_node = LocalNode(context, workload.engine, workload.assignments, self._name_of)
         self._missing_daemons = MissingDaemons(
             federation.inventory, swim, workload.chains, workload.assignments
         )

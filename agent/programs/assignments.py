@@ -13,8 +13,10 @@ from collections.abc import Callable, Mapping
 
 from msgspec.structs import replace
 
+from agent.chain.admin.planned_mutes import mute_left_ms
 from agent.chain.journal.journal import TAKEN_ON
 from agent.context.node_context import NodeContext
+from agent.process.event_log import wall_ms
 from agent.process.shutdown import Shutdown
 from agent.programs.copies.holdings import Key
 from agent.programs.copies.snapshot_restore import SnapshotRestore
@@ -154,6 +156,10 @@ class Assignments:
     def stopped_by(self, name: str) -> str | None:
         """Returns the operator who stopped that daemon on this node, or None."""
         return self._stopped.get(name, {}).get(self._context.id)
+
+    def has_mute_ended(self, node_id: str) -> bool:
+        """Returns True if a node's drain or maintenance has outlasted its mute, and no longer excuses its daemons."""
+        return mute_left_ms(self._chains.admin.state().desired(node_id).planned, wall_ms()) == 0
 
     def stopped_daemons(self) -> dict[str, dict[int, str]]:
         """Returns the daemons that operators stopped: daemon → node id → operator."""

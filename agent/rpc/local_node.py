@@ -7,8 +7,6 @@ from collections.abc import Callable
 
 import msgspec
 
-from agent.chain.admin.admin_chain import AdminChain
-from agent.chain.admin.planned_mutes import mute_left_ms
 from agent.context.node_context import NodeContext
 from agent.core.api.engine_snapshot import EngineDaemon, EngineSnapshot
 from agent.core.api.lists import AgentStart
@@ -40,14 +38,8 @@ class LocalNode:
     """Builds the rows that describe this node's own daemons and failures."""
 
     def __init__(
-        self,
-        context: NodeContext,
-        engine: Engine,
-        assignments: Assignments,
-        admin: AdminChain,
-        name_of: Callable[[int], str],
+        self, context: NodeContext, engine: Engine, assignments: Assignments, name_of: Callable[[int], str]
     ) -> None:
-        self._admin = admin
         self._engine = engine
         self._assignments = assignments
         self._name_of = name_of
@@ -141,8 +133,7 @@ class LocalNode:
         loop = self._engine.loop
         adopted = self._engine.adoption.of(name)
         if loop.state.draining:
-            work = self._admin.state().desired(self._node_fields["node_id"]).planned
-            return None if mute_left_ms(work, wall_ms()) == 0 else "drain"
+            return None if self._assignments.has_mute_ended(self._node_fields["node_id"]) else "drain"
         if adopted is not None and adopted.is_done:
             return "done"
         if self._assignments.restore.is_searching(name):

@@ -6,14 +6,12 @@ import time
 from collections import Counter
 from collections.abc import Container, Iterable, Iterator
 
-from agent.chain.admin.planned_mutes import mute_left_ms
 from agent.core.lists.daemons import ListedDaemon
 from agent.core.lists.list_spec import Row
 from agent.core.lists.listing import Listing
 from agent.core.planned_work import is_planned
 from agent.core.restrictions import READ_ONLY
 from agent.mesh.inventory.inventory import Inventory
-from agent.process.event_log import wall_ms
 from agent.programs.assignments import Assignments
 from agent.programs.node_chains import DEAD_NODE_TTL_S, NodeChains
 from agent.spec.placement import may_run
@@ -166,7 +164,7 @@ class MissingDaemons:
             obstacle = "is read-only"
         elif record.restriction:
             obstacle = "runs no daemons"
-        work = self._chains.admin.state().desired(id_text(record.id)).planned
+        has_mute_ended = self._assignments.has_mute_ended(id_text(record.id))
         return NodeAvailability(
             record.id,
             record.name,
@@ -178,7 +176,7 @@ class MissingDaemons:
             is_read_only=record.is_read_only,
             has_left=has_left,
             absent=absent,
-            planned=not absent and is_planned(record, record.state) and mute_left_ms(work, wall_ms()) != 0,
+            planned=not absent and is_planned(record, record.state) and not has_mute_ended,
             last_daemons=None
             if post_mortem is None
             else frozenset(daemon["name"] for daemon in post_mortem.daemons),

@@ -191,7 +191,7 @@ def test_failure_of_a_daemon_that_was_started_meanwhile_has_no_backoff_left() ->
 
     hand = Hand()
     me = SimpleNamespace(name="n1", id=ME, mesh="alpha")
-    own = LocalNode(me, SimpleNamespace(loop=hand.loop), SimpleNamespace(), None, str)  # type: ignore[arg-type]
+    own = LocalNode(me, SimpleNamespace(loop=hand.loop), SimpleNamespace(), str)  # type: ignore[arg-type]
     hand.tell(DaemonIntent("web", "run"), DaemonLifecycle("web", "started"), crash())
     hand.tick()
     hand.tell(DaemonLifecycle("web", "started"), crash())
