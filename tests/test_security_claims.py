@@ -173,9 +173,9 @@ CANNOT: dict[str, dict[str, list[str]]] = {
         ],
         "obtain a new secret or mesh key from a host": [STOLEN_HOST, STOLEN_KEY],
         "Obtain a new secret from `qd`, unless the thief [controls most voting hosts](#how-qd-verifies-a-host)": [
-            "fleet/test_witnesses.py::test_stolen_host_gets_no_secret_from_a_colleague",
-            "fleet/test_witnesses.py::test_stolen_host_cannot_replace_the_witnesses",
-            "fleet/test_witnesses.py::test_workstation_on_the_thiefs_side_forwards_no_secret",
+            "fleet/test_verification.py::test_stolen_host_gets_no_secret_from_a_colleague",
+            "fleet/test_verification.py::test_stolen_host_cannot_make_a_colleague_store_the_removal_of_the_others",
+            "fleet/test_verification.py::test_mutual_revocations_stop_a_colleague_until_via_names_a_side",
         ],
     },
     "The `operate` role": {

@@ -7,11 +7,13 @@ import signal
 import pytest
 
 from agent.process.home import make_identity
+from agent.process.home.own_keys import public_file
 from tests.fleet import preloaded
 from tests.fleet.alert_receiver import AlertReceiver
 from tests.fleet.harness import BIN
 from tests.fleet.machines import (
     IMPATIENT,
+    MESH,
     PATIENT,
     Site,
     address,
@@ -26,6 +28,7 @@ from tests.fleet.machines import (
 from tests.fleet.terminal import Terminal
 from tests.fleet.theft import accepted_logins, assert_locked_out, assert_new_secret_stays_with, mesh_keys
 from tests.waiting import wait_until
+from tui.client.stored_access import stored_summary
 
 pytestmark = pytest.mark.fleet
 
@@ -80,12 +83,11 @@ def test_silent_host_stays_out_when_it_returns(site: Site, condition: int) -> No
 
     assert report["hosts"] == ["web-1"]
     assert report["revoked"] == [fingerprint(stolen.key)]
-    rejected = web_1.foreign(web_1.own)
     if condition == signal.SIGSTOP:
         stolen.own.signal(signal.SIGCONT)
     else:
         restart(stolen.own)
-    wait_until(lambda: web_1.foreign(web_1.own) > rejected, "web-1 rejects the stolen host's packets")
+    wait_until(lambda: stored_summary(stolen.files, MESH).removed, "the stolen host learns of its removal")
     assert_new_secret_stays_with(site.desk, [web_1], [stolen], "new")
     assert_locked_out([stolen], [web_1.own])
 
@@ -144,12 +146,11 @@ def test_only_host_cannot_be_locked_out_and_nothing_changes(site: Site) -> None:
     assert role_at(web_1.own, web_1.key) == "admin"
 
 
-def test_offline_host_that_meets_the_thief_gets_the_new_key_and_keeps_it(site: Site) -> None:
+def test_offline_host_needs_an_invitation_after_the_theft_of_an_admins_key(site: Site) -> None:
     desk = site.desk
     web_1, stolen, late = site.deploy("web-1", "web-2", "web-3")
     desk.grant(stolen.key, "admin")
     wait_for_role([late.own], stolen.key, "admin")
-    copy = site.copy(stolen)
     late.own.stop()
     wait_for_members(web_1.own, stolen.own)
 
@@ -157,16 +158,46 @@ def test_offline_host_that_meets_the_thief_gets_the_new_key_and_keeps_it(site: S
 
     assert report["left_out"] == ["web-3"]
     assert any("qd deploy web-3" in step for step in report["next_steps"])
-    restart(late.own)
-    extra = copy.start_node("extra", *PATIENT, peers=[late.own])
-    wait_until(lambda: "extra" in members(late.own), "web-3 meets the thief")
-
     late.ok("join", desk.qd_json("invite", "--via", "web-1")["token"])
+    restart(late.own)
     wait_for_members(web_1.own, late.own)
-    wait_for_role([late.own], stolen.key, None)
-    assert_new_secret_stays_with(desk, [web_1, late], [stolen, copy], "new")
-    assert_locked_out([stolen, copy], [web_1.own, late.own])
-    assert extra.running
+    assert role_at(late.own, stolen.key) is None
+    assert_new_secret_stays_with(desk, [web_1, late], [stolen], "new")
+    assert_locked_out([stolen], [web_1.own, late.own])
+
+
+def test_stolen_host_that_reports_an_admins_key_loses_only_its_own(site: Site) -> None:
+    desk = site.desk
+    web_1, stolen = site.deploy("web-1", "web-2")
+    ann = site.new_key("ann@web-2.example.com")
+    desk.grant(ann, "admin")
+    desk.grant(stolen.key, "admin")
+    own_key = stolen.key.rename(stolen.key.with_name("hidden"))
+    public_file(stolen.key).write_text(public_file(ann).read_text())
+    restart(stolen.own)
+    wait_for_members(web_1.own, stolen.own)
+
+    report = lock_out(desk, "forget", "web-2", status=1)
+
+    assert report["revoked"] == [fingerprint(own_key)]
+    assert "has changed its report" in report["problems"][0]
+    assert role_at(web_1.own, ann) == "admin"
+
+
+def test_repeat_after_a_reinstall_does_not_hit_the_new_host(site: Site) -> None:
+    web_1, stolen = site.deploy("web-1", "web-2")
+    old_id = stolen.entry(stolen.own).id
+    lock_out(site.desk, "forget", "web-2")
+    reinstalled = site.machine("reinstalled")
+    reinstalled.ok("join", site.desk.qd_json("invite")["token"])
+    new_host = reinstalled.start_node("web-2", *PATIENT, peers=[web_1.own])
+    wait_for_members(web_1.own, new_host)
+
+    done = site.desk.qd("forget", "web-2", "--stolen", "--yes")
+
+    assert done.returncode == 2
+    assert f"{old_id} (locked out)" in done.stderr
+    assert lock_out(site.desk, "forget", old_id)["hosts"] == ["web-1", "web-2"]
 
 
 def test_lock_out_sends_no_notification(site: Site) -> None:
@@ -189,8 +220,6 @@ def test_lock_out_sends_no_notification(site: Site) -> None:
         report = lock_out(desk, "forget", "web-3")
 
         assert report["contacts"] == ["phone"]
-        remaining = {"web-1", "web-2"}
-        wait_until(lambda: remaining.isdisjoint(members(stolen.own)), "the stolen agent misses the others")
         # This alert takes longer than a false one would, and shows that notifications still work.
         desk.ok("cordon", "web-1", "--yes")
         receiver.wait("cordoned", timeout_s=120)
@@ -203,7 +232,7 @@ def test_terminal_shows_the_hosts_and_sends_nothing_without_a_yes(site: Site) ->
     web_1, stolen = site.deploy("web-1", "web-2")
     argv = desk.argv("forget", "web-2", "--stolen")
     with Terminal(argv, desk.env) as terminal:
-        terminal.shows("revoke root@web-2", "lock out web-2", "new mesh key only to: web-1", "continue?")
+        terminal.shows("revoke root@web-2", "lock out web-2", "keep these members: web-1", "continue?")
         terminal.keys("Enter")
         terminal.shows("nothing was sent", "LEFT 1")
     assert accepted_logins(stolen, web_1.own) == {"member"}

@@ -17,8 +17,8 @@ STEPS = (
     "operator_ed25519: replaced",
     "client_ed25519: replaced",
     "revoke_operator: done",
-    "lock_out: done",
-    "finish_lock_out: accepted",
+    "remove: done",
+    "rotate_key on",
 )
 """The log lines of the steps that change something, in their order."""
 
@@ -30,13 +30,12 @@ def test_command_that_is_killed_after_each_step_can_be_repeated(site: Site) -> N
     copy = site.copy(desk)
     granted = site.new_key("granted")
     copy.grant(granted, "admin")
+    copy.ok("invite")
     words = ("operators", "revoke", "desk")
 
     for step in STEPS:
         with paused_after(step, desk, *words) as qd:
             qd.kill()
-        if step == "lock_out: done":
-            assert "--stolen" in desk.qd("doctor").stdout
     report = lock_out(desk, *words)
 
     assert report["hosts"] == ["web-1", "web-2"]
@@ -46,7 +45,7 @@ def test_command_that_is_killed_after_each_step_can_be_repeated(site: Site) -> N
     assert role_at(web_2.own, granted) is None
 
 
-@pytest.mark.parametrize("step", ["revoke_operator: done", "lock_out: done", "finish_lock_out: accepted"])
+@pytest.mark.parametrize("step", ["revoke_operator: done", "remove: done", "rotate_key on"])
 def test_responding_agent_that_is_killed_midway_rejoins_and_a_repeat_completes(site: Site, step: str) -> None:
     desk = site.desk
     web_1, web_2, stolen = site.deploy("web-1", "web-2", "web-3")
@@ -64,32 +63,29 @@ def test_responding_agent_that_is_killed_midway_rejoins_and_a_repeat_completes(s
     assert_locked_out([stolen], [web_1.own, web_2.own])
 
 
-@pytest.mark.parametrize(
-    ("failing", "fault"),
-    [("web-2", signal.SIGSTOP), ("web-2", signal.SIGKILL), ("web-1", signal.SIGKILL)],
-    ids=["other-frozen", "other-killed", "responding-killed"],
-)
-def test_host_that_fails_midway_is_left_out_and_named(site: Site, failing: str, fault: int) -> None:
+@pytest.mark.parametrize("had_admin_key", [True, False])
+def test_host_that_fails_midway_is_removed_only_if_the_thief_had_an_admins_key(
+    site: Site, had_admin_key: bool
+) -> None:
     desk = site.desk
-    *hosts, stolen = site.deploy("web-1", "web-2", "web-3", flags=IMPATIENT)
-    (failed,) = [host for host in hosts if host.name == failing]
-    (survivor,) = [host for host in hosts if host.name != failing]
-    desk.ok("nodes", "--via", "web-1")  # the desk now asks web-1 first
-    with paused_after("lock_out: done", desk, "forget", "web-3") as qd:
-        failed.own.signal(fault)
+    web_1, failed, stolen = site.deploy("web-1", "web-2", "web-3", flags=IMPATIENT)
+    if had_admin_key:
+        desk.grant(stolen.key, "admin")
+    with paused_after("revoke_operator: done", desk, "forget", "web-3", "--via", "web-1") as qd:
+        failed.own.signal(signal.SIGKILL)
         qd.send_signal(signal.SIGCONT)
         output, errors = qd.communicate(timeout=180)
 
     assert qd.returncode == 0, errors
     report = json.loads(output)
-    assert report["hosts"] == [survivor.name]
-    assert any(f"qd deploy {failing}" in step for step in report["next_steps"])
-    assert_locked_out([stolen], [survivor.own])
+    assert report["hosts"] == ["web-1"]
+    assert report["left_out"] == (["web-2"] if had_admin_key else [])
+    assert_locked_out([stolen], [web_1.own])
 
-    failed.own.stop()
-    failed.ok("join", desk.qd_json("invite")["token"])
+    if had_admin_key:
+        failed.ok("join", desk.qd_json("invite")["token"])
     restart(failed.own)
-    wait_for_members(survivor.own, failed.own)
+    wait_for_members(web_1.own, failed.own)
 
 
 def test_rotation_that_waits_for_the_stolen_host_is_overridden(site: Site) -> None:

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import shlex
+from datetime import datetime
 from pathlib import Path
 
 import pytest
 
+from agent.mesh.admission.rekey import local_nodes
+from agent.process.home.own_keys import public_file
 from tests.fleet.machines import (
+    MESH,
     PATIENT,
     Site,
     address,
@@ -90,6 +94,35 @@ def test_granted_keys_are_revoked_transitively_except_the_signer_and_kept_keys(s
     assert admins == {"signer", "kept", "child-of-kept", "unrelated"}
 
 
+def test_since_keeps_earlier_grants_and_removes_the_nodes_admitted_later(site: Site) -> None:
+    desk = site.desk
+    (web_1,) = site.deploy("web-1")
+    earlier, later = site.new_key("earlier"), site.new_key("later")
+    desk.grant(earlier, "admin")
+    since = datetime.now().isoformat()
+    desk.grant(later, "admin")
+    thiefs = site.enrol("web-9")
+    wait_for_members(web_1.own, thiefs.start_node("web-9", *PATIENT, peers=[web_1.own]))
+
+    report = lock_out(desk, *REVOKE, "desk", "--since", since)
+
+    assert report["left_out"] == ["web-9"]
+    assert [role_at(web_1.own, key) for key in (earlier, later)] == ["admin", None]
+    assert_locked_out([thiefs], [web_1.own])
+
+
+def test_stolen_key_that_the_configuration_names_is_replaced_there_too(site: Site) -> None:
+    desk = site.desk
+    site.deploy("web-1")
+    ssh_key = desk.key.rename(site.folder / "id_ed25519")
+    public_file(desk.key).unlink()
+    (desk.files.config / "config.toml").write_text(f'operator_key = "{ssh_key}"\n')
+
+    assert lock_out(desk, *REVOKE, "desk")["new_key"] == str(desk.key)
+
+    desk.ok("run", "web-1", "--yes", "--", "true")
+
+
 def test_last_unexpired_admin_is_replaced_with_a_key_beside_the_machines_own(site: Site) -> None:
     desk = site.desk
     (web_1,) = site.deploy("web-1")
@@ -120,7 +153,6 @@ def test_hosts_in_the_operators_own_folder_stay_until_their_node_keys_are_report
     assert report["hosts"] == ["desk", "web-1"]
     desk.ok("run", "desk", "web-1", "--yes", "--", "true")
     assert accepted_logins(copy, own_host) == set()
-    assert accepted_logins(copy, web_1.own) == set(), "the copy has the node key, but not the mesh key"
     desk.ok(*suggested_command(report["next_steps"], "qd forget"), "--yes")
     assert_locked_out([copy], [web_1.own])
 
@@ -135,6 +167,7 @@ def test_host_of_a_restored_folder_rejoins_without_readmitting_the_thief(site: S
 
     lock_out(restored, *REVOKE, "desk", "--via", address(web_1.own))
 
+    assert local_nodes(restored.files, MESH).keys().isdisjoint(local_nodes(thief.files, MESH))
     restored_host = restored.start_node("desk", *PATIENT, peers=[web_1.own])
     assert_locked_out([thief], [web_1.own, restored_host])
 

@@ -12,12 +12,10 @@ from agent.mesh.admission.keyring import KeyFile
 from agent.mesh.network.ssh_join import dial_with_mesh_keys
 from agent.process.event_log import wall_ms
 from agent.process.home import Home
-from discovery.errors import QuarterdeckError, Refused
-from discovery.links import Link
-from discovery.links.key_proof import is_valid_proof
-from discovery.member import Addr, addr_text
+from discovery.errors import QuarterdeckError
+from discovery.member import Addr
 from tui.client.client import reaches_node
-from tui.client.witnesses import request_proof
+from tui.client.stored_access import stored_summary
 from tui.keys.known_hosts import KnownHost, KnownHosts
 
 logger = logging.getLogger(__name__)
@@ -48,25 +46,13 @@ async def trusts_pinned_agent(home: Home, mesh: str, agent: KnownHost) -> bool:
     return agent.addr is not None and await _proves_mesh_key(home, mesh, agent.id, agent.addr)
 
 
-async def require_mesh_key(home: Home, host: KnownHost, link: Link) -> None:
-    """Raises Refused `unverified` unless the agent on `link` proves the key that this machine has of the host's mesh."""
-    if host.mesh in home.meshes():
-        evidence = await request_proof(link)
-        if is_valid_proof(evidence.proof, _mesh_keys(home, host.mesh), "server", evidence.session_id):
-            return
-    address = "HOST:7420" if host.addr is None else addr_text(host.addr)
-    raise Refused(
-        "unverified",
-        f"{host.name}: only another mesh reports it as a host of mesh {host.mesh}; "
-        f"if that is correct, add --via {address}",
-    )
-
-
 def _mesh_keys(home: Home, mesh: str) -> list[bytes]:
     return KeyFile(home.mesh_key_file(mesh), mesh).read(wall_ms()).ring.secrets()
 
 
 async def _proves_mesh_key(home: Home, mesh: str, node: str, addr: Addr) -> bool:
+    if node in stored_summary(home, mesh).removed:
+        return False
     try:
         link = await dial_with_mesh_keys(addr, mesh, _mesh_keys(home, mesh), PROOF_TIMEOUT_S)
     except QuarterdeckError as error:

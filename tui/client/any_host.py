@@ -6,7 +6,6 @@ The client logs in only on the winning route, because a login may need a touch o
 from __future__ import annotations
 
 import asyncio
-import enum
 import logging
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
@@ -24,10 +23,9 @@ from discovery.links import Link
 from discovery.rpc import Empty
 from discovery.wording import some_names, with_advice
 from tui.client.all_nodes import list_all_nodes
-from tui.client.client import Client, PrintLine
+from tui.client.client import Client
 from tui.client.reconnect import optional_request
 from tui.client.routes import (
-    LOGIN_TIMEOUT_S,
     Attempt,
     OpenRoute,
     Relay,
@@ -36,9 +34,10 @@ from tui.client.routes import (
     open_fastest_route,
     race_routes,
     routes_to,
+    say_hello,
 )
-from tui.client.ticket_signer import TicketSigner
-from tui.client.witnesses import Witnesses
+from tui.client.stored_access import stored_summary
+from tui.client.verified_client import NodeRemoved, Origin, VerifiedClient
 from tui.keys.known_hosts import KnownHost, KnownHosts, lists_other_hosts
 from tui.keys.signers import login_keys
 
@@ -49,37 +48,22 @@ RELAY_DELAY_S = 1.5
 RELAY_KEEPALIVE_S = 45.0
 """Interval of keepalive requests on a relayed connection. A relay closes a tunnel after 120 s without traffic."""
 NODE_LIST_TIMEOUT_S = 2.0
-VOTE_TIMEOUT_S = 8.0
-"""Limit of a vote during a connection attempt, so that a stalled witness doesn't make its mesh look unreachable."""
+VERIFY_TIMEOUT_S = 8.0
+"""Limit of a verification during a connection attempt, so that a stalled host doesn't make its mesh look unreachable."""
 
 
 class HostsUnreachable(Unreachable):
     """Raised when none of the known hosts of a mesh responds."""
 
 
-class Origin(enum.Enum):
-    """The source of a host's address and key, which determines how the host is verified."""
-
-    STORED = enum.auto()
-    """This machine's known hosts. The other known hosts vote on the host."""
-    NAMED = enum.auto()
-    """The user's explicit choice, which overrides the other hosts."""
-    REPORTED = enum.auto()
-    """Another agent's report, such as the directory. The host must prove the mesh key that this machine has."""
-
-
-class HostClient(Client):
+class HostClient(VerifiedClient):
     """A client of a remote host's agent that remembers its route, so that it can log in there again."""
 
     def __init__(
         self, link: Link, hello: Hello, route: Route, home: Home, operator_key: Path | None, origin: Origin
     ) -> None:
-        super().__init__(link, hello)
+        super().__init__(link, hello, home, operator_key, origin)
         self.route = route
-        self._home = home
-        self.origin = origin
-        self.witnesses = Witnesses(home, operator_key, self)
-        self.tickets = TicketSigner(self, home, operator_key)
         self.own_id = None
         self.through = route.text if route.addr is None else ""
         if route.relay is not None:
@@ -99,14 +83,6 @@ class HostClient(Client):
     async def log_in_again(self, keys: Identity, username: str) -> Link:
         opened = await self.route.open()
         return await opened.log_in(keys, username)
-
-    async def verify_agent(self, warn: PrintLine, without: Collection[str] = ()) -> None:
-        if self.origin is Origin.STORED:
-            await self.witnesses.require_acceptance(warn, without)
-        elif self.origin is Origin.REPORTED:
-            from tui.client.agent_trust import require_mesh_key
-
-            await require_mesh_key(self._home, self.route.host, self.link)
 
 
 async def attach_any(
@@ -150,14 +126,15 @@ async def attach_any(
         logger.debug("host %s: logging in via %s", route.host.name, route.text)
         try:
             link = await opened.log_in(keys, "op")
-            client = HostClient(link, await _say_hello(link), route, home, operator_key, origin)
+            client = HostClient(link, await say_hello(link), route, home, operator_key, origin)
             is_wanted_mesh = not meshes or client.mesh in meshes
             if is_wanted_mesh and not for_upgrade:
                 await client.require_supported()
             if is_wanted_mesh:
                 await _verify_mesh(home, client)
+                await client.catch_up()
             if is_wanted_mesh and not has_partial_view:
-                await _store_known_hosts(home, client)
+                await _store_known_hosts(home, client, _responding_host(client))
         except QuarterdeckError as error:
             if isinstance(error, Refused) and error.code == "signing":
                 raise  # the operator's key can't sign, so no other route would work
@@ -221,19 +198,7 @@ def _record_failed_login(
                 failures[other] = error
 
 
-async def _say_hello(link: Link) -> Hello:
-    try:
-        return await link.call(HELLO, Empty(), LOGIN_TIMEOUT_S)
-    except BaseException:
-        link.abort()
-        raise
-
-
-async def _store_known_hosts(home: Home, client: HostClient) -> None:
-    """Updates this machine's known hosts from the connected agent's node list.
-
-    Skipped if the list is slow or refused. Raises Refused `unverified` if the other known hosts outvote the agent.
-    """
+def _responding_host(client: HostClient) -> KnownHost:
     route = client.route
     host = replace(
         route.host, mesh=client.mesh, name=client.name, pub=client.link.login.pub, through_ssh=route.is_ssh
@@ -241,23 +206,43 @@ async def _store_known_hosts(home: Home, client: HostClient) -> None:
     # A host without a mesh was known only by its pinned key. Keep the address that worked.
     if not route.host.mesh and route.addr is not None:
         host = replace(host, hostname=route.addr[0])
+    return host
 
+
+async def refresh_known_hosts(home: Home, client: VerifiedClient) -> None:
+    """Updates the known hosts from an agent that was reached by its address, if it is known or admitted as their peer."""
+    known = KnownHosts(home)
+    host = known.with_id(client.node_id)
+    if host is None and known.of(client.mesh) and client.node_id in client.access_sync().access.state.members:
+        host = KnownHost(mesh=client.mesh, name=client.name, id=client.node_id, addr=client.link.addr)
+    if host is not None and host.mesh == client.mesh:
+        await _store_known_hosts(home, client, replace(host, pub=client.link.login.pub))
+
+
+async def _store_known_hosts(home: Home, client: VerifiedClient, host: KnownHost) -> None:
+    """Updates this machine's known hosts from the node list of `host`, the connected agent.
+
+    Skipped if the list is slow or refused, or if the agent can't be verified. Raises NodeRemoved.
+    """
     known = KnownHosts(home)
     try:
         node_list = await _list_nodes(known, client, host)
         if node_list is None:
             return
-        # A stolen host could remove the witnesses, or add its own, before a secret is sent.
-        needs_votes = client.origin is not Origin.NAMED and known.would_change_hosts(host, *node_list)
-        if not needs_votes or await _wins_vote(client):
-            known.update(host, *node_list)
+        rows, forgotten_ids = node_list
+        # A stolen host could replace the hosts with which it is compared before a secret is sent.
+        needs_check = client.origin is not Origin.NAMED and known.would_change_hosts(host, *node_list)
+        if not needs_check or await _is_verified(client):
+            removed_ids = stored_summary(home, client.mesh).removed
+            rows = [row for row in rows if row.id not in removed_ids]
+            known.update(host, rows, [*forgotten_ids, *removed_ids])
     except BaseException:
         client.link.abort()
         raise
 
 
 async def _list_nodes(
-    known: KnownHosts, client: HostClient, host: KnownHost
+    known: KnownHosts, client: Client, host: KnownHost
 ) -> tuple[list[ListedNode], list[str]] | None:
     """Returns the arguments `rows` and `removed_ids` of `KnownHosts.update`, or None if the agent is slow or refuses."""
     with optional_request(), log_and_ignore(logger, "listing the nodes", TimeoutError):
@@ -270,7 +255,7 @@ async def _list_nodes(
     return None
 
 
-async def _removed_ids(client: HostClient) -> list[str]:
+async def _removed_ids(client: Client) -> list[str]:
     """Returns the ids of the nodes that the mesh has forgotten or locked out."""
     from agent.core.lists.listing import Query
     from agent.core.lists.operators import OPERATORS
@@ -279,19 +264,16 @@ async def _removed_ids(client: HostClient) -> list[str]:
     return [*more.get("forgotten", {}), *more.get("stolen", ())]
 
 
-async def _wins_vote(client: HostClient) -> bool:
-    """Returns False if the votes on the client's host are tied or too slow. Raises Refused if they reject the host."""
+async def _is_verified(client: VerifiedClient) -> bool:
     try:
-        async with asyncio.timeout(VOTE_TIMEOUT_S):
-            votes = await client.witnesses.collect_votes()
-    except TimeoutError:
-        logger.debug("host %s: its node list isn't stored, because a witness is slow", client.name)
+        async with asyncio.timeout(VERIFY_TIMEOUT_S):
+            await client.access_sync().verify(None)
+    except (TimeoutError, Refused) as error:
+        if isinstance(error, NodeRemoved) or (isinstance(error, Refused) and error.code == "signing"):
+            raise
+        logger.debug("host %s: its node list isn't stored: %r", client.name, error)
         return False
-    if votes.is_outvoted:
-        raise votes.refusal(client.route.host.name)
-    if not votes.is_accepted:
-        logger.debug("host %s: its node list isn't stored, because the votes on it are tied", client.name)
-    return votes.is_accepted
+    return True
 
 
 def _connection_error(

@@ -21,6 +21,7 @@ from tui.client.mesh_config import MeshConfig, local_agents
 from tui.client.mesh_dialer import MeshDialer
 from tui.client.multi_mesh import MultiMeshClient
 from tui.client.reconnect import retry_while_updating
+from tui.client.verified_client import Origin
 from tui.keys.known_agents import KnownAgents
 from tui.keys.known_hosts import KnownHosts
 
@@ -174,7 +175,7 @@ async def _attach_known_host(
 
     Returns None if nothing matches, or if the host doesn't respond and a local agent may know a newer address for it.
     """
-    from tui.client.any_host import HostsUnreachable, Origin, attach_any
+    from tui.client.any_host import HostsUnreachable, attach_any
     from tui.client.mesh_relay import MeshRelay
 
     matches = [host for host in KnownHosts(home).all() if host.listed and via in (host.name, host.id)]
@@ -266,7 +267,7 @@ async def _attach_resolved_node(
             await default_client.verify_agent(print_line)
 
     if known_host is not None and not local_agents(home):
-        from tui.client.any_host import Origin, attach_any
+        from tui.client.any_host import attach_any
 
         advice = BEHIND_NAT if known_host.behind_nat else ""
         return await attach_any(home, [known_host], operator_key, advice=advice, origin=Origin.NAMED)

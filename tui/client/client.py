@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Iterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Self, TypeVar, cast
 
 import msgspec
@@ -45,6 +45,7 @@ from discovery.versions import is_too_old, other_version
 logger = logging.getLogger(__name__)
 
 if TYPE_CHECKING:
+    from agent.chain.admin.access_set import AccessSet
     from agent.core.api.artifacts import Artifact
     from agent.core.api.audit import AuditLog, AuditRecord
     from agent.core.api.doctor import DoctorCheck
@@ -56,6 +57,7 @@ if TYPE_CHECKING:
     from agent.core.api.search import SearchRequest, SearchResponse
     from agent.core.api.user_chains import ChainRecord
     from agent.core.self_test_result import SelfTestResult
+    from tui.client.access_sync import AccessSync
     from tui.client.ticket_signer import TicketSigner
 
 T = TypeVar("T")
@@ -137,12 +139,17 @@ class Client:
         Without this check, a command could act on a similarly named host in another mesh.
         """
 
-    async def verify_agent(self, warn: PrintLine, without: Collection[str] = ()) -> None:
-        """Raises Refused `unverified` if the agent may be an impostor. Call this before sending a secret.
+    async def verify_agent(self, warn: PrintLine) -> AccessSet | None:
+        """Raises Refused `unverified` if the agent may be no member. Call this before sending a secret or access record.
 
-        `warn` gets a line if no other host could vote. The hosts whose ids are in `without` get no vote. An agent at
-        an address that the user gave needs no verification.
+        Returns the mesh's current access set, or None if the client has no configuration folder, as in the console over
+        ssh. `warn` gets a line if no other host could be asked.
         """
+        return None
+
+    def access_sync(self) -> AccessSync | None:
+        """Returns the owner of this machine's access set, or None if the client has no configuration folder."""
+        return None
 
     async def fetch_progressively(
         self, spec: ListSpec[R], query: Query, on_partial: Callable[[Listing[R]], None] | None
@@ -178,6 +185,12 @@ class Client:
     @property
     def id(self) -> str:
         return str(self.hello.get("id", ""))
+
+    @property
+    def node_id(self) -> str:
+        """The id that follows from the connection's host key. `id` is only the agent's claim."""
+        node = self.link.login.node
+        return "" if node is None else id_text(node)
 
     @property
     def mesh(self) -> str:

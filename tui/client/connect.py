@@ -8,10 +8,8 @@ from __future__ import annotations
 
 import base64
 import logging
-from collections.abc import Collection
-from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from agent.core.api.nodes import HELLO, Hello
 from agent.process.home import Home, RunEntry, read_identity
@@ -21,11 +19,8 @@ from discovery.member import Addr, addr_text
 from discovery.rpc import Empty
 from discovery.sshkey import pub_fingerprint
 from tui.client.client import Client, PrintLine, reaches_node
-from tui.client.ticket_signer import TicketSigner
+from tui.client.verified_client import Origin, VerifiedClient
 from tui.keys.known_agents import KnownAgents, changed_key_message
-
-if TYPE_CHECKING:
-    from tui.client.witnesses import Witnesses
 
 logger = logging.getLogger(__name__)
 
@@ -34,30 +29,6 @@ LOCAL_TIMEOUT_S = 1.0
 BUSY_TIMEOUT_S = 20.0
 """Longer login timeout, for a local agent that responds slowly because its host is busy."""
 REMOTE_TIMEOUT_S = 10.0
-
-
-class LocalClient(Client):
-    """A client of an agent on this machine.
-
-    After a colleague's lock-out, that agent and the stolen host still share the old mesh key, and remain peers.
-    """
-
-    def __init__(
-        self, link: Link, hello: Hello, entry: RunEntry, home: Home, operator_key: Path | None
-    ) -> None:
-        super().__init__(link, hello, entry)
-        self._home = home
-        self._operator_key = operator_key
-        self.tickets = TicketSigner(self, home, operator_key)
-
-    @cached_property
-    def _witnesses(self) -> Witnesses:
-        from tui.client.witnesses import Witnesses
-
-        return Witnesses(self._home, self._operator_key, self)
-
-    async def verify_agent(self, warn: PrintLine, without: Collection[str] = ()) -> None:
-        await self._witnesses.require_acceptance(warn, without)
 
 
 async def attach_entry(
@@ -84,7 +55,7 @@ async def attach_entry(
         user = "op"
     logger.debug("local agent %s: logging in at %s as %s", entry.name, entry.addr, user)
     link, hello = await _open(entry.host_port, keys, user, pub, timeout_s or LOCAL_TIMEOUT_S, is_local=True)
-    client = LocalClient(link, hello, entry, home, operator_key)
+    client = VerifiedClient(link, hello, home, operator_key, Origin.STORED, entry)
     if not for_upgrade:
         await client.require_supported(f"stop its process, {entry.pid}, and start the agent again")
     return client
@@ -97,6 +68,7 @@ async def attach_address(
     print_line: PrintLine = print,
     timeout_s: float = REMOTE_TIMEOUT_S,
     expect_id: str | None = None,
+    origin: Origin = Origin.NAMED,
 ) -> Client:
     """Connects to the agent at `addr` with an operator's key, and pins the agent's host key on first use.
 
@@ -110,16 +82,18 @@ async def attach_address(
     logger.debug("connecting to the agent at %s (host key pinned: %s)", addr_text(addr), pinned is not None)
     keys = await login_keys(home, operator_key)
     try:
-        client = Client(*await _open(addr, keys, "op", pinned, timeout_s, is_local=False))
+        link, hello = await _open(addr, keys, "op", pinned, timeout_s, is_local=False)
     except Refused as error:
         if error.code != "host_key" or pinned is None:
             raise
         raise Refused("host_key", changed_key_message(addr, pinned, error.sentence, pins.path)) from error
 
+    client = VerifiedClient(link, hello, home, operator_key, origin)
     if expect_id is not None and not reaches_node(client.link, expect_id):
         await client.close()
         raise Unreachable(f"{addr_text(addr)}: another node responds there")
 
+    was_outdated = await client.catch_up()
     host_key = client.link.login.pub
     if pinned is None and host_key is not None:
         pins.add(addr, host_key)
@@ -127,7 +101,10 @@ async def attach_address(
             f"{addr_text(addr)}: first connection; its host key {pub_fingerprint(host_key)} is stored in {pins.path}"
         )
     await client.require_supported()
-    client.tickets = TicketSigner(client, home, operator_key)
+    if was_outdated or "access" not in hello:
+        from tui.client.any_host import refresh_known_hosts
+
+        await refresh_known_hosts(home, client)
     return client
 
 

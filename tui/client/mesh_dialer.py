@@ -13,6 +13,7 @@ from discovery.errors import QuarterdeckError, Refused, Unreachable
 from tui.client.client import Client, PrintLine
 from tui.client.mesh_agent import attach_agent, first_local_agent
 from tui.client.mesh_config import MeshConfig, local_agents, read_mesh_config
+from tui.client.verified_client import Origin
 from tui.keys.known_hosts import KnownHost, KnownHosts
 
 logger = logging.getLogger(__name__)
@@ -102,7 +103,7 @@ class MeshDialer:
         raise Unreachable(f"mesh {mesh}: no running node is known")
 
     async def _connect_to_hosts(self, mesh: str, hosts: Sequence[KnownHost], relays: OpenClients) -> Client:
-        from tui.client.any_host import Origin, attach_any
+        from tui.client.any_host import attach_any
         from tui.client.mesh_relay import MeshRelay
 
         if not hosts:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Mapping, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, TypeVar, cast
 
 from msgspec.structs import replace
@@ -46,10 +46,12 @@ from tui.model.fleet.merged_frames import FrameMerger
 from tui.model.fleet.merged_rows import MeshFailure, is_own_event, merge_mesh_rows, merge_node_rows
 
 if TYPE_CHECKING:
+    from agent.chain.admin.access_set import AccessSet
     from agent.core.api.audit import AuditLog
     from agent.core.api.node_page import NodePage
     from agent.core.api.past import PastFrame
     from agent.core.api.search import SearchRequest, SearchResponse
+    from tui.client.access_sync import AccessSync
 
 logger = logging.getLogger(__name__)
 T = TypeVar("T")
@@ -169,9 +171,13 @@ class MultiMeshClient(Client):
     async def log_in_again(self, keys: Identity, username: str) -> Link:
         return await self._primary.log_in_again(keys, username)
 
-    async def verify_agent(self, warn: PrintLine, without: Collection[str] = ()) -> None:
+    async def verify_agent(self, warn: PrintLine) -> AccessSet | None:
         for client in self.mesh_clients():
-            await client.verify_agent(warn, without)
+            await client.verify_agent(warn)
+        return await self._primary.verify_agent(warn)
+
+    def access_sync(self) -> AccessSync | None:
+        return self._primary.access_sync()
 
     async def close(self) -> None:
         await self.connections.close()

@@ -23,6 +23,7 @@ from tui.client.any_host import HostsUnreachable, attach_any
 from tui.client.client import Client, PrintLine
 from tui.client.connect import LOCAL_TIMEOUT_S, attach_address
 from tui.client.routes import Relay
+from tui.client.verified_client import Origin
 from tui.keys.known_agents import KnownAgents
 from tui.keys.known_hosts import KnownHost, KnownHosts
 from tui.keys.signers import login_keys
@@ -142,7 +143,9 @@ async def _try_announced(
             print_line(f"{addr_text(addr)}: announces mesh {mesh}, but can't be verified; {advice}")
         return None
     try:
-        client = await attach_address(home, addr, operator_key, print_line, LOCAL_TIMEOUT_S, expect_id=node)
+        client = await attach_address(
+            home, addr, operator_key, print_line, LOCAL_TIMEOUT_S, expect_id=node, origin=Origin.REPORTED
+        )
     except QuarterdeckError as error:
         logger.debug("announced agent %s: skipped: %s", node, error)
         return None

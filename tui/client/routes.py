@@ -15,12 +15,14 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Protocol
 
+from agent.core.api.nodes import HELLO, Hello
 from agent.mesh.network.happy_eyeballs import AllFailed, first_success
 from discovery.errors import QuarterdeckError, Refused, Unreachable
 from discovery.identity import Identity, id_text, node_id
 from discovery.links import Link, dial
 from discovery.links.dialer import connect_tcp
 from discovery.member import Addr, addr_text
+from discovery.rpc import Empty
 from tui.keys.known_hosts import KnownHost
 from tui.keys.signers import prompt_for_touch
 
@@ -122,6 +124,15 @@ class OpenRoute:
             link.abort()
             raise Refused("host_key", f"{self.route.text}: another node responds there")
         return link
+
+
+async def say_hello(link: Link) -> Hello:
+    """Returns the agent's description of itself. Closes the link if that fails."""
+    try:
+        return await link.call(HELLO, Empty(), LOGIN_TIMEOUT_S)
+    except BaseException:
+        link.abort()
+        raise
 
 
 def routes_to(hosts: Sequence[KnownHost]) -> list[Route]:

@@ -79,8 +79,6 @@ class KnownHost(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     behind_nat: bool = False
     through_ssh: bool = False
     """True if the last successful connection went through the host's ssh login."""
-    left_out: bool = False
-    """True from a lock-out on this machine that gave the host no new mesh key, until the mesh lists the host as running."""
     mesh_forgotten: bool = False
     """True after `qd meshes forget`, until a host of the mesh responds again."""
 
@@ -119,7 +117,7 @@ class KnownHosts:
     def of(self, mesh: str) -> list[KnownHost]:
         """Returns the hosts of a mesh, in the order in which to contact them."""
         hosts = (host for host in self.all() if host.mesh == mesh and host.listed)
-        return sorted(hosts, key=lambda host: (host.left_out, host.max_role != "admin"))
+        return sorted(hosts, key=lambda host: host.max_role != "admin")
 
     def meshes(self) -> list[str]:
         """Returns the sorted mesh names of the stored hosts, ignoring hosts that their mesh no longer lists."""
@@ -139,15 +137,15 @@ class KnownHosts:
 
         self._change_or_fail(lambda hosts: list(map(change, hosts)))
 
-    def leave_out_others(self, mesh: str, trusted_ids: Collection[str]) -> None:
-        """Marks the hosts that a lock-out didn't give the new mesh key. The thief may control any of them."""
+    def unlist(self, nodes: Collection[str]) -> None:
+        """Stops commands from contacting the hosts with these ids. They keep the settings that a new deploy restores."""
 
         def change(host: KnownHost) -> KnownHost:
-            is_left_out = host.mesh == mesh and host.id not in trusted_ids
-            return replace(host, left_out=True) if is_left_out else host
+            return replace(host, listed=False) if host.id in nodes else host
 
         with log_and_ignore(logger, "updating the known hosts", OSError):
             self._change(lambda hosts: list(map(change, hosts)))
+            self._pins.drop_nodes(nodes)
 
     def with_id(self, node: str) -> KnownHost | None:
         return next((host for host in self.all() if host.id == node), None)
@@ -224,11 +222,7 @@ class KnownHosts:
 
 def _trusted_fields(hosts: Iterable[KnownHost]) -> set[tuple[object, ...]]:
     """Returns the fields that decide which hosts are contacted first, and the limits that a reinstall restores."""
-    return {
-        (host.name, host.id, host.addr, host.left_out, host.max_role, host.read_only)
-        for host in hosts
-        if host.listed
-    }
+    return {(host.name, host.id, host.addr, host.max_role, host.read_only) for host in hosts if host.listed}
 
 
 def merge_node_list(
@@ -303,8 +297,6 @@ def update_from_row(host: KnownHost, row: ListedNode) -> KnownHost:
         addr = host_port(row.addr or "")
     if row.is_up or not host.id:
         host = replace(with_settings(host, row), behind_nat=row.behind_nat is True)
-    if row.is_up:
-        host = replace(host, left_out=False)
     return replace(host, id=node_id, pub=host.pub if host.id == node_id else None, addr=addr, listed=True)
 
 

@@ -21,19 +21,23 @@ from agent.mesh.admission.bootstrap import key_comment
 from agent.mesh.admission.key_replacement import replace_operator_key
 from agent.process.home import Home, make_identity, read_identity
 from agent.process.home.own_keys import key_fingerprint, public_file
+from discovery.error_log import log_and_ignore
 from discovery.errors import Refused, Unreachable
 from discovery.rpc import Empty
 from discovery.sshkey import blob_of
+from tui.client.access_sync import AccessSync, has_access_set
 from tui.client.all_nodes import list_all_nodes
-from tui.client.any_host import Origin, attach_any
+from tui.client.any_host import attach_any
 from tui.client.client import Client
 from tui.client.mesh_dialer import MeshDialer
+from tui.client.verified_client import Origin
 from tui.exit_codes import TIMED_OUT, Fail
-from tui.keys.known_hosts import KnownHosts
+from tui.keys.known_hosts import KnownHost, KnownHosts
 from tui.keys.signers import KeySigner, choose_signer
+from tui.ops.access_change import require_done, send_access_op, send_removal
 from tui.ops.mesh_keys import POLL_EVERY_S, fetch_rotated_key
 from tui.ops.op_result import SUCCESS_RESULTS, OpResult
-from tui.ops.revocation import revocation_fields, save_for_rebuild
+from tui.ops.revocation import revocation_fields
 from tui.ops.scope import Scope, require_mesh
 from tui.ops.sender import OpSender
 from tui.ops.theft_plan import MeshView, Theft, keys_to_revoke
@@ -41,8 +45,7 @@ from tui.ops.theft_plan import MeshView, Theft, keys_to_revoke
 logger = logging.getLogger(__name__)
 
 ATTEMPTS = 4
-"""Maximum attempts for a step, which a failing host or the thief may disrupt."""
-RETRIED_CODES = ("no_answer", "superseded")
+"""Maximum attempts at a revocation, which a failing host or the thief may disrupt."""
 
 
 def new_key_file(home: Home) -> Path:
@@ -73,7 +76,16 @@ class LockOutSession:
             await self.aclose()
             self._client = await self._connect()
             self.scope = replace(self.scope, mesh=self._client.mesh)
+            # A comparison would carry what the thief has signed on a cut-off host to the others.
+            self._sync(self._client).trust_agent()
         return self._client
+
+    @staticmethod
+    def _sync(client: Client) -> AccessSync:
+        sync = client.for_mesh(client.mesh).access_sync()
+        if sync is None:
+            raise Refused("role", "--stolen needs a key with the role admin in the mesh")
+        return sync
 
     async def _connect(self) -> Client:
         """Connects to the mesh, and switches to another host if the first node is stolen or otherwise unsuitable."""
@@ -106,7 +118,6 @@ class LockOutSession:
         if len(trusted) in (0, len(known_hosts)):
             return None
         try:
-            # The stolen hosts get no vote.
             return await attach_any(
                 scope.home, trusted, scope.operator_key, {scope.mesh}, origin=Origin.NAMED
             )
@@ -143,17 +154,38 @@ class LockOutSession:
 
     async def view(self) -> MeshView:
         client = await self.client()
+        sync = self._sync(client)
+        await sync.update()
         nodes, listing = await asyncio.gather(
             list_all_nodes(client, client.mesh), client.fetch(OPERATORS, Query(mesh=client.mesh, all=True))
         )
         more = listing.more
+        claimed_keys = more.get("own_keys", {})
         return MeshView(
             nodes,
             listing.typed_rows(),
-            more.get("own_keys", {}),
-            more.get("forgotten", {}),
-            more.get("stolen", ()),
+            sync.access.state,
+            claimed_keys,
+            # An agent of another version knows only the current reports.
+            first_keys=more.get("first_keys", claimed_keys),
+            forgotten={**sync.access.state.removed_names, **more.get("forgotten", {})},
+            stolen={*sync.access.state.stolen, *more.get("stolen", ())},
         )
+
+    async def responding(self, nodes: Collection[str]) -> set[str]:
+        """Returns those of these node ids whose hosts accept the operator's login. The agent may be cut off from them."""
+        sync = self._sync(await self.client())
+        responding = set()
+
+        async def probe(host: KnownHost) -> None:
+            with log_and_ignore(logger, "probing an offline host", Unreachable):
+                _, client = await sync.log_in_to_one_of([host])
+                if isinstance(client, Client):
+                    responding.add(host.id)
+                    await client.close()
+
+        await asyncio.gather(*(probe(host) for host in sync.known_hosts() if host.id in nodes))
+        return responding
 
     # --- signing
 
@@ -177,10 +209,7 @@ class LockOutSession:
 
     async def _send(self, verb: str, fields: Mapping[str, object]) -> OpResult:
         signer = await self.signer()
-        client = await self.client()
-        result = await OpSender(client, signer).act(verb, client.id, fields, self.scope.timeout_s)
-        logger.debug("%s: %s (%s)", verb, result["result"], result["code"])
-        return result
+        return await send_access_op(await self.client(), signer, verb, fields, self.scope.timeout_s)
 
     # --- steps
 
@@ -192,7 +221,7 @@ class LockOutSession:
         key = make_identity(path, comment)
         # An interrupted command may have created the key already, under an earlier name.
         line = portable_line(public_file(path).read_text(encoding="utf-8").strip(), "admin")
-        _require_done(await self._send("grant_operator", {"line": line}), "granting the new key")
+        require_done(await self._send("grant_operator", {"line": line}), "granting the new key")
         link = await (await self.client()).log_in_again(key, "op")
         try:
             role = (await link.call(HELLO, Empty())).get("role")
@@ -217,88 +246,51 @@ class LockOutSession:
         """Revokes the stolen keys and the keys that they granted, including keys that the thief grants meanwhile."""
         failures = 0
         while True:
-            keys = await self._listed_keys()
+            client = await self.client()
+            keys = (await client.fetch(OPERATORS, Query(mesh=client.mesh))).typed_rows()
             pending = keys_to_revoke(theft, keys, await self.signer_keys())
             if not pending:
                 break
             key = pending[0]
             result = await self._send("revoke_operator", revocation_fields(key))
             if result["result"] in SUCCESS_RESULTS:
-                await self._save_revocation(key, keys, result["op_id"])
                 report(key)
                 continue
             # A lost connection hides the result. The next list shows whether the key was revoked.
             failures += 1
             if result["result"] == "refused" or failures == ATTEMPTS:
-                _require_done(result, f"revoking {key.comment or key.fingerprint}")
-        # An interrupted command may have revoked a stolen key without saving that.
-        for key in keys:
-            if key.fingerprint in theft.keys:
-                await self._save_revocation(key, keys, None)
+                require_done(result, f"revoking {key.comment or key.fingerprint}")
 
-    async def _listed_keys(self) -> list[ListedOperator]:
-        client = await self.client()
-        return (await client.fetch(OPERATORS, Query(mesh=client.mesh))).typed_rows()
-
-    async def _save_revocation(
-        self, key: ListedOperator, keys: Sequence[ListedOperator], op_id: str | None
+    async def remove(
+        self, nodes: Collection[str], stolen: Collection[str] = (), invitations: Collection[str] = ()
     ) -> None:
-        save_for_rebuild(self.scope.home, str(self.scope.mesh), key, keys, await self.signer(), op_id)
-
-    async def lock_out(self, hosts: Collection[str], stolen: Collection[str]) -> str:
-        """Makes `hosts` expel all other nodes, and admit none until the mesh key is replaced. Returns the op id."""
-        result = await self._send("lock_out", {"hosts": sorted(hosts), "stolen": sorted(stolen)})
-        _require_done(result, "locking out")
-        return str(result["op_id"])
-
-    async def replace_mesh_key(self, hosts: Collection[str], stolen: Collection[str]) -> set[str]:
-        """Locks out all nodes except `hosts`, and gives those hosts a new mesh key.
-
-        Returns the ids of the remaining hosts. A host that fails during the rotation is left out.
-        """
-        remaining = set(hosts)
-        for attempt in range(1, ATTEMPTS + 1):
-            try:
-                await self._lock_out_and_rotate(remaining, stolen)
-                break
-            except (Refused, Unreachable) as error:
-                is_temporary = isinstance(error, Unreachable) or error.code in RETRIED_CODES
-                if not is_temporary or attempt == ATTEMPTS:
-                    raise
-                logger.debug("attempt %d failed: %s", attempt, error)
-            remaining &= await self._running_nodes()
-        await fetch_rotated_key(self.scope, await self.client())
-        return remaining & await self._running_nodes()
-
-    async def _lock_out_and_rotate(self, hosts: Collection[str], stolen: Collection[str]) -> None:
-        op_id = await self.lock_out(hosts, stolen)
-        current = (await (await self.client()).ask(KEYS, Empty()))["generation"]
-        unfinished = current % GENERATIONS_PER_ROTATION
-        generation = current + unfinished + GENERATIONS_PER_ROTATION
-        finished = await self._send("finish_lock_out", {"lock_out": op_id, "generation": generation})
-        _require_done(finished, "replacing the mesh key")
-        await self._wait_until_retired(generation)
-
-    async def _running_nodes(self) -> set[str]:
+        """Sends `remove`, unless the agent runs another version."""
+        signer = await self.signer()
         client = await self.client()
-        return {row.id for row in await client.nodes(client.mesh) if row.is_up}
+        if has_access_set(client):
+            await send_removal(client, signer, self.scope.timeout_s, nodes, stolen, invitations)
 
-    async def _wait_until_retired(self, generation: int) -> None:
+    async def expel_from_other_versions(self, staying: Collection[str], stolen: Collection[str]) -> None:
+        """Sends `lock_out`, the only removal that hosts of another version enforce."""
+        fields = {"hosts": sorted(staying), "stolen": sorted(stolen)}
+        require_done(await self._send("lock_out", fields), "locking out")
+
+    async def replace_mesh_key(self) -> None:
+        """Rotates the key that encrypts gossip, and waits until the old one has expired."""
+        signer = await self.signer()
+        client = await self.client()
+        generation = (await client.ask(KEYS, Empty()))["generation"] + GENERATIONS_PER_ROTATION
+        fields = {"retire_ms": RETIRE_MIN_MS}
+        result = await OpSender(client, signer).act("rotate_key", client.id, fields, self.scope.timeout_s)
+        require_done(result, "replacing the mesh key")
+
         deadline = time.monotonic() + self.scope.timeout_s
         while True:
-            keys = await (await self.client()).ask(KEYS, Empty())
+            keys = await client.ask(KEYS, Empty())
             if keys["generation"] >= generation and keys["stage"] == "settled":
-                # The other hosts switched a moment later, so they still accept the old key briefly.
-                await asyncio.sleep(RETIRE_MIN_MS / 1000)
-                return
+                break
             if time.monotonic() >= deadline:
                 waiting = ", ".join(keys["waiting_for"]) or "all hosts"
                 raise Fail(TIMED_OUT, f"the new mesh key hasn't reached {waiting} yet")
             await asyncio.sleep(POLL_EVERY_S)
-
-
-def _require_done(result: OpResult, step: str) -> None:
-    if result["result"] in SUCCESS_RESULTS:
-        return
-    text = f"{step}: {result['reason'] or result['result']}"
-    raise Refused(str(result["code"]), text) if result["result"] == "refused" else Unreachable(text)
+        await fetch_rotated_key(self.scope, client)

@@ -1,4 +1,4 @@
-"""Supports revoking operator keys: looks up keys, saves revocations, and finds the grants and data that a key created."""
+"""Supports revoking operator keys: looks up keys, and finds the grants and data that a key created."""
 
 from __future__ import annotations
 
@@ -6,26 +6,19 @@ import logging
 import re
 from collections.abc import Collection, Iterable, Sequence
 
-from agent.chain.admin.admin_state import parse_grant
-from agent.chain.admin.genesis import SavedRevocation
-from agent.chain.hlc import Position
 from agent.core.lists.contacts import CONTACTS
 from agent.core.lists.listing import Query
-from agent.core.lists.operators import OPERATORS, ListedOperator, Revocation
+from agent.core.lists.operators import OPERATORS, ListedOperator
 from agent.core.lists.secrets import SECRETS
 from agent.core.lists.specs import SPECS
-from agent.mesh.access.authority import fingerprints_of
-from agent.mesh.admission.genesis_file import save_revocation, saved_revocations
-from agent.process.event_log import wall_ms
-from agent.process.home import Home
-from discovery.errors import LocalError, QuarterdeckError
-from discovery.sshkey import blob_of
+from agent.mesh.admission.access_file import AccessFile
+from discovery.errors import QuarterdeckError
 from tui.client import attach
 from tui.client.client import Client
 from tui.client.mesh_config import read_mesh_config
+from tui.client.stored_access import access_home
 from tui.exit_codes import USAGE, Fail
-from tui.keys.signers import KeySigner
-from tui.ops.scope import Scope, print_notice
+from tui.ops.scope import Scope
 
 logger = logging.getLogger(__name__)
 
@@ -33,22 +26,30 @@ FINGERPRINT = re.compile(r"SHA256:[A-Za-z0-9+/]{43}")
 BEFORE_ALL_RECORDS = [0, 0, "0" * 16, 0]
 
 
-def find_key(keys: Sequence[ListedOperator], text: str, command: str) -> ListedOperator:
+def find_key(
+    keys: Sequence[ListedOperator], text: str, command: str, *, may_be_revoked: bool = False
+) -> ListedOperator:
     """Returns the key with this fingerprint or name. Raises Fail for an unknown or ambiguous name.
 
-    An unlisted fingerprint is allowed, because an offline host may accept that key.
+    An unlisted fingerprint is allowed, because an offline host may accept that key. With `may_be_revoked`, a name
+    is ambiguous if a revoked key had it too.
     """
+    # Any host can list any key under any name, so its rows count only for the keys and names that the mesh lacks.
+    mesh_keys = {key.fingerprint for key in keys if key.node is None}
     matches = [key for key in keys if text in (key.fingerprint, key.comment)]
+    matches = [key for key in matches if key.node is None or key.fingerprint not in mesh_keys]
     if not matches and FINGERPRINT.fullmatch(text):
         return ListedOperator(fingerprint=text)
     if not matches:
         known_names = ", ".join(sorted({str(key.comment) for key in keys if not key.revoked}))
         raise Fail(USAGE, f"{command}: {text}: no such key in the mesh; known keys: {known_names or 'none'}")
     # A name can be used again after its first key was revoked.
-    candidates = [key for key in matches if not key.revoked] or matches
+    candidates = matches if may_be_revoked else [key for key in matches if not key.revoked] or matches
+    candidates = [key for key in candidates if key.node is None] or candidates
     fingerprints = list(dict.fromkeys(key.fingerprint for key in candidates))
     if len(fingerprints) > 1:
-        listed = ", ".join(fingerprints)
+        revoked = {key.fingerprint for key in candidates if key.revoked}
+        listed = ", ".join(f"{key} (revoked)" if key in revoked else key for key in fingerprints)
         raise Fail(USAGE, f"{command}: {text}: several keys have that name; use a fingerprint: {listed}")
     return candidates[0]
 
@@ -58,7 +59,7 @@ def granted_keys(
 ) -> list[ListedOperator]:
     """Returns the mesh's operators that got a role from one of `granters`, directly or through other keys.
 
-    The search continues through revoked keys, and stops at `trusted` keys.
+    The result includes revoked keys. The search stops at `trusted` keys.
     """
     mesh_keys = [key for key in keys if key.node is None]
     reached = set(granters)
@@ -72,7 +73,7 @@ def granted_keys(
             and not reached.isdisjoint(key.granted_by or ())
         ]
         if not next_level:
-            return [key for key in granted if not key.revoked]
+            return granted
         granted += next_level
         reached.update(key.fingerprint for key in next_level)
 
@@ -94,53 +95,6 @@ def revocation_fields(key: ListedOperator, *, from_now: bool = False) -> dict[st
     if is_mesh_operator and not from_now:
         last = key.last or BEFORE_ALL_RECORDS
     return {"fingerprint": key.fingerprint, "last": last}
-
-
-def save_for_rebuild(
-    home: Home,
-    mesh: str,
-    key: ListedOperator,
-    keys: Iterable[ListedOperator],
-    signer: KeySigner,
-    op_id: str | None,
-) -> None:
-    """Saves a key's revocation locally, so that a mesh rebuilt from this machine's backup still refuses the key.
-
-    `key` is the revoked key, and `keys` are the mesh's operator keys. Both are from before the revocation, because an
-    operator who revokes their own key can't fetch them afterwards.
-    """
-    # The console over ssh runs on a host, and must not write there.
-    if attach.ssh_session_client is not None or mesh not in home.meshes():
-        return
-    signer_keys = set(fingerprints_of(blob_of(signer.line))) - {key.fingerprint}
-    admins = [
-        admin
-        for admin in keys
-        if admin.fingerprint in signer_keys and admin.role == "admin" and not admin.node
-    ]
-    try:
-        save_revocation(home, mesh, _saved_revocation(key, admins, op_id), admins[0].line if admins else None)
-    except (LocalError, OSError) as error:
-        print_notice(
-            f"a rebuild from this machine's backup would accept the key again: {error}; repeat the command"
-        )
-
-
-def _saved_revocation(
-    key: ListedOperator, admins: Sequence[ListedOperator], op_id: str | None
-) -> SavedRevocation:
-    revocation = key.revoked or Revocation(
-        by=admins[0].comment if admins else key.comment, op_id=op_id, upto=key.last
-    )
-    grant = None
-    if key.line and key.node is None:
-        grant = parse_grant(key.line, by=key.by, at_ms=key.at_ms, granted_by=tuple(key.granted_by or ()))[0]
-    match revocation.get("upto"):
-        case [int(at_ms), int(counter), str(node), int(number)]:
-            upto = Position(at_ms, counter, int(node, 16), number)
-        case _:  # No command of the key is known, so the earlier ones stay valid, as in the admin chain.
-            upto = Position(wall_ms(), 0, 0, 0)
-    return SavedRevocation(key.fingerprint, upto, revocation.get("by") or "", revocation.get("op_id"), grant)
 
 
 async def items_created_by(client: Client, fingerprint: str) -> dict[str, list[str]]:
@@ -170,10 +124,12 @@ async def access_in_other_meshes(
         return []
     access = []
     for other in sorted({*read_mesh_config(scope.home).names, *scope.home.meshes()} - {mesh}):
-        unrevoked = sorted(set(fingerprints) - saved_revocations(scope.home, other))
-        if not unrevoked:
-            continue
+        unrevoked = sorted(fingerprints)
         try:
+            cuts = AccessFile(access_home(scope.home, other), other).read().state.cuts
+            unrevoked = [key for key in unrevoked if key not in cuts]
+            if not unrevoked:
+                continue
             async with await attach.attach(scope.home, None, other, scope.operator_key) as client:
                 keys = (await client.fetch(OPERATORS, Query(mesh=other))).typed_rows()
         except QuarterdeckError as error:

@@ -36,6 +36,7 @@ from tui.keys.signers import (
     Fields,
     OpFields,
     RequestClient,
+    SignedOp,
     Signer,
     choose_signer,
     grant_hint,
@@ -90,6 +91,7 @@ class OpSender:
     def __init__(self, client: OpClient, signer: Signer) -> None:
         self._client = client
         self._signer = signer
+        self.last_op: SignedOp | None = None
 
     async def act(
         self,
@@ -175,6 +177,7 @@ class OpSender:
                     on_stage=on_stage,
                     id_bytes=id_bytes,
                 )
+                self.last_op = op
                 result |= {"op_id": op.op_id, "skew_ms": op.skew_ms}
                 result |= {"route": op.challenge.get("route"), "name": op.challenge.get("name")}
                 on_stage("sent")

@@ -1,10 +1,15 @@
-"""Decides what `--stolen` revokes, and which hosts get the new mesh key. Pure."""
+"""Decides which keys `--stolen` revokes, and which nodes it removes. Pure.
+
+What a node says about itself today can only get that node removed. Everything else follows from signed records, and from
+the key that each node reported first.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
+from agent.chain.admin.access_state import AccessState
 from agent.core.lists.nodes import ListedNode
 from agent.core.lists.operators import OWN, ListedOperator, roster_lines
 from agent.mesh.access.key_policy import has_admin
@@ -22,6 +27,8 @@ class Theft:
     """Names of the stolen hosts, by node id."""
     keep: frozenset[str] = frozenset()
     """Fingerprints of keys that stay valid, although a stolen key granted them."""
+    since_ms: int | None = None
+    """The earliest time at which the thief can have had the keys, if the user knows it."""
 
 
 @dataclass(frozen=True)
@@ -29,15 +36,55 @@ class MeshView:
     """A snapshot of a mesh's nodes and operator keys, as reported by one host."""
 
     nodes: Sequence[ListedNode]
-    """All nodes, including those that are offline."""
+    """The listed nodes, including those that are offline."""
     keys: Sequence[ListedOperator]
     """The rows of `qd operators --all`."""
-    own_keys: Mapping[str, str]
-    """The operator key that is stored on each host, by node id. Hosts that never reported their key are missing."""
-    forgotten: Mapping[str, str]
-    """Names of the forgotten nodes, by node id."""
-    locked_out: Collection[str]
-    """Ids of the nodes that an earlier command locked out."""
+    access: AccessState
+    claimed_keys: Mapping[str, str] = field(default_factory=dict)
+    """The operator key that each node says it stores, by node id. An empty string stands for no key."""
+    first_keys: Mapping[str, str] = field(default_factory=dict)
+    """The same, as each node reported it first."""
+    forgotten: Mapping[str, str] = field(default_factory=dict)
+    """Names of the forgotten and the removed nodes, by node id."""
+    stolen: Collection[str] = ()
+    """Ids of the nodes that an earlier command removed as stolen."""
+    responding: Collection[str] = ()
+    """Ids of the hosts that are listed as offline, but respond to this machine."""
+
+    @property
+    def members(self) -> list[ListedNode]:
+        """All nodes that may return, by name. The list of nodes lacks closed consoles and forgotten hosts."""
+        nodes = {node: ListedNode(id=node, name=name) for node, name in self.forgotten.items()}
+        for node, member in self.access.members.items():
+            if node not in nodes:
+                nodes[node] = ListedNode(id=node, name=member.name, data={"kind": "console"})
+        nodes |= {node.id: node for node in self.nodes}
+        ended = {*self.access.removed, *self.stolen}
+        return sorted((node for node in nodes.values() if node.id not in ended), key=lambda node: node.name)
+
+    @property
+    def open_invitations(self) -> list[str]:
+        """Op ids of the invitations that can still turn into a member."""
+        used = {member.op_id for member in self.access.members.values()}
+        member_keys = {member.pub for member in self.access.members.values()}
+        return [
+            op_id
+            for op_id, invitation in self.access.invitations.items()
+            if op_id not in used and invitation.joined not in member_keys
+        ]
+
+
+@dataclass(frozen=True)
+class OwnMachine:
+    """The machine on which the command runs."""
+
+    signer: Collection[str]
+    """The fingerprint of the signing key, and for a certificate also that of its authority."""
+    stored_nodes: Collection[str] = ()
+    """Ids of the nodes whose keys are in its state folder. A restored backup can have those of other machines."""
+    running_nodes: Collection[str] = ()
+    is_stolen: bool = False
+    """True if the thief has a copy of its folders."""
 
 
 @dataclass(frozen=True)
@@ -47,91 +94,136 @@ class TheftPlan:
     revoke: list[ListedOperator]
     """The keys to revoke, the stolen ones first."""
     kept: list[ListedOperator]
-    """The keys that stay valid. The user must check them, because a stolen host can misreport its key."""
-    hosts: list[ListedNode]
-    """The hosts that get the new mesh key."""
-    offline: list[ListedNode]
-    exposed: list[ListedNode]
-    """Hosts that store a stolen key. The thief may have their other keys too, so they don't get the new mesh key."""
-    visitors: list[ListedNode]
-    """Consoles and workstations, which have to join again."""
+    """The keys that stay valid."""
+    had_admin_key: bool
+    """True if the thief could run commands on every host."""
+    hosts: list[ListedNode] = field(default_factory=list)
+    """The responding hosts that stay."""
+    others: list[ListedNode] = field(default_factory=list)
+    """The offline hosts, consoles and workstations that stay."""
     at_risk: list[ListedNode] = field(default_factory=list)
-    """Hosts that get the new mesh key although they store a stolen key, because no other host is running."""
+    """Those of `hosts` that stay although they store a stolen key, because no other host responds."""
+    exposed: list[ListedNode] = field(default_factory=list)
+    """Hosts that store a stolen key. The thief may have their node keys too."""
+    admitted: list[ListedNode] = field(default_factory=list)
+    """Nodes that a revoked key has admitted since the theft."""
+    offline: list[ListedNode] = field(default_factory=list)
+    """Hosts that don't respond, and on which the thief may have had root."""
+    visitors: list[ListedNode] = field(default_factory=list)
+    """Consoles and workstations that may be the thief's."""
+
+    @property
+    def left_out(self) -> list[ListedNode]:
+        """The nodes that are removed besides the stolen hosts."""
+        return [*self.offline, *self.exposed, *self.admitted, *self.visitors]
 
     @property
     def to_upgrade(self) -> list[ListedNode]:
         """The hosts that must finish an upgrade before the mesh key can be replaced."""
-        others = [host for host in self.hosts if not versions.runs_this_version(host.data)]
-        # Hosts that all run the previous version replace the key among themselves.
-        return others if len(others) < len(self.hosts) else []
+        return [host for host in self.hosts if not versions.runs_this_version(host.data)]
 
 
-def plan_theft(
-    theft: Theft, view: MeshView, signer: Collection[str], local_nodes: Collection[str], now_ms: int
-) -> TheftPlan:
-    """Returns the steps of a lock-out.
-
-    `signer` has the fingerprint of the signing key, and for a certificate also that of its authority. `local_nodes` has
-    the ids of the nodes that run with this machine's configuration folder, whose keys the command replaces.
-    """
-    revoke = keys_to_revoke(theft, view.keys, signer)
-    revoked = {key.fingerprint for key in revoke}
+def plan_theft(theft: Theft, view: MeshView, machine: OwnMachine, now_ms: int) -> TheftPlan:
+    """Returns the steps of a lock-out."""
+    revoke = keys_to_revoke(theft, view.keys, machine.signer)
+    suspect_keys = {key.fingerprint for key in _suspect_keys(theft, view.keys, machine.signer)}
     # A host's own key has no access to other hosts, unless another row lists it too.
     valid_keys = [key for key in view.keys if key.source != OWN and not key.revoked]
-    kept = [key for key in valid_keys if key.fingerprint not in revoked and key.node_id not in theft.hosts]
-    needs_new_key = not theft.keys.isdisjoint(signer) or not has_admin(roster_lines(kept), now_ms)
-    plan = TheftPlan(needs_new_key, revoke, kept, hosts=[], offline=[], exposed=[], visitors=[])
-    _classify_nodes(plan, theft, view, local_nodes)
-    return plan
+    kept = [
+        key for key in valid_keys if key.fingerprint not in suspect_keys and key.node_id not in theft.hosts
+    ]
+    needs_new_key = not theft.keys.isdisjoint(machine.signer) or not has_admin(roster_lines(kept), now_ms)
+    admins = {key.fingerprint for key in view.keys if key.node is None and key.role == "admin"}
+    admins |= {key for key, grant in view.access.grants.items() if grant.role == "admin"}
+    plan = TheftPlan(needs_new_key, revoke, kept, had_admin_key=not admins.isdisjoint(suspect_keys))
 
-
-def _classify_nodes(plan: TheftPlan, theft: Theft, view: MeshView, local_nodes: Collection[str]) -> None:
-    """Sorts the nodes that are neither stolen nor locked out into the plan's lists.
-
-    Only `plan.hosts` get the new mesh key. The rest are `visitors` (consoles and workstations), `exposed` (hosts that
-    store a stolen operator key) or `offline`. `local_nodes` run on this machine, whose keys the command replaces, so
-    they are never visitors or exposed.
-    """
-    for node in sorted(view.nodes, key=lambda node: node.name):
-        if node.id in theft.hosts or node.id in view.locked_out:
-            continue
-        is_local = node.id in local_nodes
-        if not node.is_host:
-            if not is_local:
-                plan.visitors.append(node)
-        elif view.own_keys.get(node.id) in theft.keys and not is_local:
-            plan.exposed.append(node)
-        elif node.is_up:
-            plan.hosts.append(node)
-        else:
-            plan.offline.append(node)
+    for node in view.members:
+        if node.id not in theft.hosts:
+            _group_of(node, plan, theft, view, machine, suspect_keys).append(node)
     if not plan.hosts:
-        # Some host has to keep the mesh running, and a new mesh key is still better than none.
+        # Some host has to keep the mesh running.
         for node in [node for node in plan.exposed if node.is_up]:
             plan.exposed.remove(node)
             plan.hosts.append(node)
             plan.at_risk.append(node)
+    return plan
+
+
+def _group_of(
+    node: ListedNode,
+    plan: TheftPlan,
+    theft: Theft,
+    view: MeshView,
+    machine: OwnMachine,
+    suspect_keys: set[str],
+) -> list[ListedNode]:
+    """Returns the list of the plan to which a member belongs."""
+    responds = node.is_up or node.id in view.responding
+    staying = plan.hosts if node.is_host and responds else plan.others
+    member = view.access.members.get(node.id)
+    admitted_ms = (member and member.at_ms) or 0
+    is_thiefs_admission = member is not None and not suspect_keys.isdisjoint(member.keys)
+
+    locked_out_ms = _locked_out_ms(theft, view.access)
+    if locked_out_ms is not None and admitted_ms > locked_out_ms and not is_thiefs_admission:
+        return staying  # the command is repeated, and an honest admin has admitted the node since
+    if node.id in machine.running_nodes and (node.is_host or not machine.is_stolen):
+        return staying
+    stored_keys = {view.first_keys.get(node.id), view.claimed_keys.get(node.id)}
+    if not theft.keys.isdisjoint(stored_keys) or (machine.is_stolen and node.id in machine.stored_nodes):
+        return plan.exposed if node.is_host else plan.visitors
+    if is_thiefs_admission and theft.since_ms is not None and admitted_ms >= theft.since_ms:
+        return plan.admitted
+    is_listed = node.state is not None
+    if plan.had_admin_key and not responds and (node.is_host or is_listed):
+        return plan.offline if node.is_host else plan.visitors
+    if node.is_host or node.id in machine.stored_nodes:
+        return staying
+    operators = {key.fingerprint for key in plan.kept if key.node is None}
+    is_colleagues = view.first_keys.get(node.id) in operators and not is_thiefs_admission
+    return staying if is_colleagues else plan.visitors
+
+
+def _locked_out_ms(theft: Theft, access: AccessState) -> int | None:
+    """Returns the time by which all stolen keys were revoked and all stolen hosts removed, or None if they aren't yet."""
+    if not theft.keys <= access.cuts.keys() or not theft.hosts.keys() <= access.removed.keys():
+        return None
+    revoked_ms = [access.cuts[key].at.wall_ms for key in theft.keys]
+    return max([*revoked_ms, *(access.removed[host] for host in theft.hosts)])
 
 
 def keys_to_revoke(
     theft: Theft, keys: Sequence[ListedOperator], signer: Collection[str]
 ) -> list[ListedOperator]:
     """Returns the stolen keys and the keys that they granted, except those that are revoked already."""
-    # The mesh's rows come first in the list, and win against a host's row for the same key.
-    rows = {key.fingerprint: key for key in reversed(keys)}
-    stolen = [rows.get(key) or ListedOperator(fingerprint=key) for key in sorted(theft.keys)]
-    granted = granted_keys(keys, theft.keys, trusted={*theft.keep, *signer})
-    return [key for key in (*stolen, *granted) if not key.revoked]
+    return [key for key in _suspect_keys(theft, keys, signer) if not key.revoked]
 
 
-def keys_stored_on(host_id: str, name: str, view: MeshView) -> set[str]:
-    """Returns the fingerprints of the operator keys that are stored on a host.
+def _suspect_keys(
+    theft: Theft, keys: Sequence[ListedOperator], signer: Collection[str]
+) -> list[ListedOperator]:
+    mesh_keys = {key.fingerprint: key for key in keys if key.node is None}
+    names = {key.fingerprint: key.comment for key in keys}
+    # A host's row only names a key. It could otherwise pass the key off as revoked.
+    stolen = [
+        mesh_keys.get(key) or ListedOperator(fingerprint=key, comment=names.get(key))
+        for key in sorted(theft.keys)
+    ]
+    trusted = {*theft.keep, *signer}
+    if theft.since_ms is not None:
+        valid_keys = (key for key in mesh_keys.values() if not key.revoked)
+        trusted |= {key.fingerprint for key in valid_keys if (key.at_ms or 0) < theft.since_ms}
+    return [*stolen, *granted_keys(keys, theft.keys, trusted)]
 
-    These are the key that its agent reported, and keys whose comment names the host, such as `root@web-1`.
+
+def keys_stored_on(host_id: str, view: MeshView) -> tuple[set[str], bool]:
+    """Returns the fingerprint of a host's own operator key, if any, and True if no other key can be in its place.
+
+    The thief may have changed the host's report, to hide the key or to get somebody else's revoked.
     """
-    fingerprints = {view.own_keys[host_id]} if view.own_keys.get(host_id) else set()
-    for key in view.keys:
-        _, at, machine = (key.comment or "").rpartition("@")
-        if at and name in (machine, machine.partition(".")[0]):
-            fingerprints.add(key.fingerprint)
-    return fingerprints
+    first_key = view.first_keys.get(host_id)
+    if first_key is None:
+        return set(), False
+    claimed_key = view.claimed_keys.get(host_id, first_key)
+    operators = {key.fingerprint for key in view.keys if key.node is None and not key.revoked}
+    return {first_key} - {""}, claimed_key == first_key or claimed_key not in operators

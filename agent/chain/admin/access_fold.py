@@ -198,7 +198,9 @@ class AccessFold:
 
     def _admit(self, new: Membership) -> None:
         node = id_text(node_id(new.pub))
-        if node not in self.state.removed:
+        if node in self.state.removed:
+            self.state.removed_names[node] = new.name
+        else:
             self.state.members[node] = max(self.state.members.get(node, new), new, key=_precedence)
 
     def _name_of(self, entry: AccessEntry) -> str:

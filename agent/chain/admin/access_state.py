@@ -40,6 +40,8 @@ class AccessState(msgspec.Struct):
     """The members, by node id."""
     removed: dict[str, int] = {}
     """The time of each removal, by node id."""
+    removed_names: dict[str, str] = {}
+    """The names that the removed nodes had, by node id, as far as the records show them."""
     stolen: set[str] = set()
     """Ids of the removed nodes whose machines a thief has."""
     invitations: dict[str, Invitation] = {}

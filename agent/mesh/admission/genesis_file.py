@@ -7,10 +7,9 @@ import logging
 from collections.abc import Collection, Iterable
 
 from agent.chain.admin.admin_state import FoldState, Grant
-from agent.chain.admin.genesis import SavedRevocation, initial_state, with_revocation
+from agent.chain.admin.genesis import initial_state
 from agent.chain.journal.journal import Journal
 from agent.process.home import Home, write_private
-from agent.process.system.small_files import locked_folder
 from agent.process.system.textfiles import decode_text
 from discovery.errors import LocalError, Refused
 
@@ -77,11 +76,6 @@ def first_operators(home: Home, mesh: str) -> dict[str, Grant]:
     return _first_state(home, mesh).roster
 
 
-def saved_revocations(home: Home, mesh: str) -> set[str]:
-    """Returns the fingerprints of the revoked keys that this machine's genesis file lists."""
-    return set(_first_state(home, mesh).cuts)
-
-
 def _first_state(home: Home, mesh: str) -> FoldState:
     try:
         return initial_state(load_genesis(home, mesh))
@@ -93,16 +87,6 @@ def _first_state(home: Home, mesh: str) -> FoldState:
 def first_operator_lines(home: Home) -> set[str]:
     """Returns the lines of the first operators of all meshes on this machine."""
     return {grant.line for mesh in home.meshes() for grant in first_operators(home, mesh).values()}
-
-
-def save_revocation(home: Home, mesh: str, revocation: SavedRevocation, admin_line: str | None) -> None:
-    """Adds a revocation to this machine's genesis file, so that the key stays revoked if the mesh is rebuilt.
-
-    Raises LocalError or OSError if the file can't be read or written.
-    """
-    with locked_folder(home.mesh_dir(mesh)):
-        text = require_genesis(home, mesh)
-        write_private(home.mesh_genesis_file(mesh), with_revocation(text, revocation, admin_line).encode())
 
 
 def trusted_first_keys(home: Home, mesh: str, signer: str) -> list[bytes]:

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import logging
+import re
 from pathlib import Path
 
 from agent.core.ops.operator_lines import parse_operators
+from agent.core.settings.config import CONFIG_FILE, resolve
+from agent.core.settings.options import CLIENT_OPTIONS
 from agent.process.home import Home, write_editable_file, write_private
 from agent.process.home.own_keys import back_up, key_fingerprint, public_file
 from agent.process.system.small_files import locked_folder
@@ -48,6 +51,20 @@ def former_operator_keys(home: Home) -> dict[str, Path]:
         if fingerprint:
             backups[fingerprint] = path
     return backups
+
+
+def configured_operator_key(home: Home) -> str | None:
+    """Returns the fingerprint of the key that the setting `operator_key` in config.toml names, if any."""
+    options = [option for option in CLIENT_OPTIONS if option.name == "operator_key"]
+    path = resolve(options, {}, home.config, environ={})["operator_key"]
+    return None if path is None else key_fingerprint(path)
+
+
+def unset_operator_key(home: Home) -> None:
+    """Comments out that setting, so that commands sign with the folder's own key. Raises OSError if the write fails."""
+    path = home.config / CONFIG_FILE
+    text = re.sub(r"""(?m)^(?=[ \t]*["']?operator_key["']?\s*=)""", "# ", read_editable_file(path))
+    write_editable_file(path, text.encode())
 
 
 def _install(path: Path, key: Identity, comment: str) -> Path | None:

@@ -22,8 +22,6 @@ from agent.mesh.admission.genesis_file import (
     first_operators,
     load_genesis,
     restore_genesis,
-    save_revocation,
-    saved_revocations,
     trusted_first_keys,
 )
 from agent.mesh.admission.join_bundle import JoinBundles
@@ -160,10 +158,7 @@ def test_new_host_gets_a_saved_admin_only_in_a_rebuilt_mesh(signers, first_keys)
 
 
 def test_saved_revocation_reaches_a_new_host_without_the_redundant_admin(home):
-    home.mesh_genesis_file("alpha").write_text(GENESIS)
-    revocation = SavedRevocation(fingerprint(OPS1), GRANT.position, "ops2", None)
-    save_revocation(home, "alpha", revocation, line(OPS2, "ops2"))
-    assert saved_revocations(home, "alpha") == {fingerprint(OPS1)}
+    home.mesh_genesis_file("alpha").write_text(SAVED)
     assert fingerprint(OPS2) in first_operators(home, "alpha")
     bundles = JoinBundles(Mock(home=home, mesh="alpha"), Mock(members={}), Mock(), list, lambda key: True)
     state = initial_state(bundles.bundle().genesis)

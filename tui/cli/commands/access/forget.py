@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 
 from agent.spec.selector import ALL_HOSTS
-from tui.cli.commands.access.operators import keep_option
+from tui.cli.commands.access.operators import check_theft_options, keep_option, since_option
 from tui.cli.common import print_json, print_text, run_async, scoped
 from tui.cli.help_layout import QdCommand
 from tui.cli.send_op import report, send_op
@@ -22,28 +22,30 @@ VERB = "forget"
 @click.option(
     "--stolen",
     is_flag=True,
-    help="Lock out compromised NODEs, even if they are online. This replaces the mesh key and revokes the operator keys "
+    help="Lock out compromised NODEs, even if they are online. This ends their membership and revokes the operator keys "
     "stored on NODEs. Any access granted with those keys is revoked too. Requires the admin role.",
 )
 @keep_option
+@since_option
 @scoped("dry_run", "yes", "timeout")
-def forget(scope: Scope, nodes: tuple[str, ...], stolen: bool, keep: tuple[str, ...]) -> int:
+def forget(
+    scope: Scope, nodes: tuple[str, ...], stolen: bool, keep: tuple[str, ...], since: str | None
+) -> int:
     """Remove permanently offline NODEs from all lists.
 
-    Other nodes may then run the daemons that were stopped there. The keys of NODEs stay valid, so they could still
-    come back. To lock them out, add --stolen.
+    Other nodes may then run the daemons that were stopped there. NODEs stay members, so they could still
+    come back. To end their membership, add --stolen or use `qd undeploy`.
 
     \b
     Example:
       qd forget web-3
     """
     require_names(VERB, nodes)
-    if keep and not stolen:
-        raise Fail(USAGE, "forget: --keep needs --stolen; without it, no key is revoked")
+    since_ms = check_theft_options(VERB, stolen, keep, since)
     if stolen:
         from tui.cli.commands.access.stolen import lock_out_hosts
 
-        return run_async(lock_out_hosts(scope, nodes, keep))
+        return run_async(lock_out_hosts(scope, nodes, keep, since_ms))
     return run_async(_forget(scope, nodes))
 
 

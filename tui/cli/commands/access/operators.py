@@ -14,14 +14,15 @@ import click
 from agent.core.lists.listing import Query
 from agent.core.lists.operators import OPERATORS, ListedOperator
 from discovery.errors import LocalError, RemoteError
+from discovery.wording import some_names
 from tui.cli.common import print_json, print_text, run_async, scoped
 from tui.cli.list_arguments import ListGroup, list_arguments
 from tui.cli.lists import print_list, read_list
 from tui.cli.mesh_choice import choose_mesh
 from tui.cli.row_selection import ListArguments, RowSelection, own_node
-from tui.cli.send_op import print_failure, printed_row, send_op
-from tui.exit_codes import OK, USAGE, Fail
-from tui.ops.op_result import OpResult, blank_result
+from tui.cli.send_op import needs_confirmation, print_failure, printed_row, require_yes
+from tui.exit_codes import FAILED, OK, USAGE, Fail
+from tui.ops.op_result import SUCCESS_RESULTS, OpResult, blank_result
 from tui.ops.scope import Scope, format_notice, print_notice, require_mesh
 
 if TYPE_CHECKING:
@@ -41,6 +42,30 @@ keep_option = click.option(
     multiple=True,
     help="With --stolen: don't revoke this key, or the keys to which it granted access. Can be given several times.",
 )
+since_option = click.option(
+    "--since",
+    metavar="TIME",
+    help="With --stolen: the earliest time of the theft, such as 2026-01-31, 14:00 or 3h. Keys that were granted before "
+    "it stay valid, and nodes that a stolen key has admitted since are removed.",
+)
+
+
+def check_theft_options(command: str, stolen: bool, keep: Sequence[str], since: str | None) -> int | None:
+    """Validates the options that go with `--stolen`, and returns `--since` as a Unix time in milliseconds."""
+    from tui.model.user_input.time_input import parse_time_ms
+
+    if not stolen and (keep or since is not None):
+        option = "--keep" if keep else "--since"
+        raise Fail(USAGE, f"{command}: {option} needs --stolen; without it, no other key is revoked")
+    if since is None:
+        return None
+    now_ms = time.time() * 1000
+    since_ms = parse_time_ms(since, now_ms)
+    if since_ms is None or since_ms > now_ms:
+        raise Fail(
+            USAGE, f"{command}: --since {since}: not a time in the past; write 2026-01-31, 14:00 or 3h"
+        )
+    return int(since_ms)
 
 
 class OperatorsGroup(ListGroup):
@@ -116,12 +141,15 @@ async def _grant(scope: Scope, line: str, change: str) -> int:
 @click.option(
     "--stolen",
     is_flag=True,
-    help="Treat KEY as stolen: also revoke any access granted with KEY, and replace the mesh key. If KEY is your own, a "
-    "replacement is created first.",
+    help="Treat KEY as stolen: also revoke any access granted with KEY, and remove the nodes that may be the thief's. "
+    "If KEY is your own, a replacement is created first.",
 )
 @keep_option
+@since_option
 @scoped("dry_run", "yes", "timeout")
-def revoke(scope: Scope, who: str, from_now: bool, stolen: bool, keep: tuple[str, ...]) -> None:
+def revoke(
+    scope: Scope, who: str, from_now: bool, stolen: bool, keep: tuple[str, ...], since: str | None
+) -> None:
     """Revoke KEY's access to one mesh. A revoked key can't be granted access again.
 
     KEY: any fingerprint, or a name that `qd operators --all` shows. Any of the key's commands that the responding node
@@ -133,27 +161,31 @@ def revoke(scope: Scope, who: str, from_now: bool, stolen: bool, keep: tuple[str
     Example:
       qd operators revoke ops@laptop
     """
-    if keep and not stolen:
-        raise Fail(USAGE, f"{REVOKE}: --keep needs --stolen; without it, no other key is revoked")
+    since_ms = check_theft_options(REVOKE, stolen, keep, since)
     if stolen and from_now:
         raise Fail(USAGE, f"{REVOKE}: --from-now would accept the thief's commands; omit it with --stolen")
     if stolen:
         from tui.cli.commands.access.stolen import lock_out_key
 
-        raise click.exceptions.Exit(run_async(lock_out_key(choose_mesh(scope), who, keep)))
+        raise click.exceptions.Exit(run_async(lock_out_key(choose_mesh(scope), who, keep, since_ms)))
     raise click.exceptions.Exit(run_async(_revoke(choose_mesh(scope), who, from_now)))
 
 
 async def _revoke(scope: Scope, key_name: str, from_now: bool) -> int:
-    from tui.keys.signers import choose_signer
-    from tui.ops.revocation import granted_keys, items_created_by, revocation_fields, save_for_rebuild
+    from tui.client.access_sync import login_fingerprints
+    from tui.ops.access_change import Spread, spread
+    from tui.ops.revocation import granted_keys, items_created_by, revocation_fields
 
     change = f"revoke all access for {key_name}"
     async with await scope.attach() as client:
         require_mesh(client, scope.mesh, "operators")
+        # A host that was cut off or restored has to catch up first, or it would list an outdated last command.
+        access = await client.for_mesh(client.mesh).verify_agent(print_notice)
         key, keys = await _find_key(client, key_name)
         created = await items_created_by(client, key.fingerprint)
-        granted = granted_keys(keys, {key.fingerprint})
+        granted = [each for each in granted_keys(keys, {key.fingerprint}) if not each.revoked]
+        members = access.state.members.values() if access else ()
+        admitted = sorted({member.name for member in members if key.fingerprint in member.keys})
         if scope.options["dry_run"]:
             result = blank_result("revoke_operator", client.name)
         elif key.revoked:
@@ -162,14 +194,27 @@ async def _revoke(scope: Scope, key_name: str, from_now: bool) -> int:
             result = await _send(
                 scope, client, "revoke_operator", revocation_fields(key, from_now=from_now), change
             )
-        if result["result"] == "done":
-            signer = await choose_signer(await scope.signer(), client, client.id, "revoke_operator")
-            save_for_rebuild(scope.home, client.mesh, key, keys, signer, result["op_id"])
-    details = {"made": created, "granted": [granted_key.fingerprint for granted_key in granted]}
+        hosts = Spread()
+        if result["result"] in SUCCESS_RESULTS:
+            is_own_key = key.fingerprint in await login_fingerprints(scope.home, scope.operator_key)
+            hosts = await spread(client, {key.fingerprint}, is_own_key=is_own_key)
+    if hosts.problems:
+        result |= {"result": "unknown", "code": "not_kept", "reason": "; ".join(hosts.problems)}
+    details = {
+        "made": created,
+        "granted": [granted_key.fingerprint for granted_key in granted],
+        "admitted": admitted,
+        "lacking": sorted(host.name for host in hosts.lagging.values()),
+    }
     status = _report(scope, client, result, change, details)
+    if hosts.silent:
+        print_notice(
+            f"{some_names(hosts.silent)}: no response; the key works there until the first contact with another "
+            "host, or with `qd` on this machine"
+        )
     if status == OK:
-        await _print_consequences(scope, client.mesh, key, created, granted)
-    return status
+        await _print_consequences(scope, client.mesh, key, created, granted, admitted)
+    return FAILED if hosts.problems else status
 
 
 async def _find_key(client: Client, key_name: str) -> tuple[ListedOperator, list[ListedOperator]]:
@@ -198,11 +243,12 @@ async def _print_consequences(
     key: ListedOperator,
     created: Mapping[str, list[str]],
     granted: Sequence[ListedOperator],
+    admitted: Sequence[str],
 ) -> None:
     """Prints what revoking `key` doesn't undo, including the key's access to other meshes.
 
     `created` has the names of the objects that the key created, by kind. `granted` has the keys to which it gave a
-    role.
+    role, and `admitted` the names of the nodes that it admitted.
     """
     from tui.ops.revocation import access_in_other_meshes, key_label
 
@@ -219,6 +265,8 @@ async def _print_consequences(
             )
     if granted:
         lines.append(f"keys that this key granted keep their roles: {', '.join(map(key_label, granted))}")
+    if admitted:
+        lines.append(f"nodes that this key admitted stay members: {', '.join(admitted)}")
     if lines and not scope.json:
         print_text("\n".join(map(format_notice, lines)))
     print_notice(
@@ -238,10 +286,13 @@ async def _send(scope: Scope, client: Client, verb: str, args: Mapping[str, obje
 
     `change` describes the change in the confirmation prompt.
     """
+    from tui.ops.access_change import send_access_op
     from tui.ops.sender import Target
 
-    (result,) = await send_op(scope, verb, [(Target.agent(client), args)], f"{change} in mesh {client.mesh}?")
-    return result
+    if needs_confirmation(scope):
+        require_yes(verb.replace("_", " "), f"{change} in mesh {client.mesh}?")
+    result = await send_access_op(client, await scope.signer(), verb, args, scope.timeout_s)
+    return Target.agent(client).named_in(result)
 
 
 def _report(

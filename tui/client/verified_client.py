@@ -1,0 +1,84 @@
+"""The base of the clients that run with the operator's configuration folder, and can therefore verify their agent."""
+
+from __future__ import annotations
+
+import enum
+import logging
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from agent.core.api.nodes import Hello
+from agent.process.home import Home, RunEntry
+from discovery.errors import QuarterdeckError, Refused
+from discovery.links import Link
+from tui.client.client import Client, PrintLine
+from tui.client.stored_access import needs_exchange
+from tui.client.ticket_signer import TicketSigner
+
+if TYPE_CHECKING:
+    from agent.chain.admin.access_set import AccessSet
+    from tui.client.access_sync import AccessSync
+
+logger = logging.getLogger(__name__)
+
+
+class Origin(enum.Enum):
+    """The source of an agent's address and key, which determines how the agent is verified."""
+
+    STORED = enum.auto()
+    """This machine's known hosts, pinned keys or running agents. Other known hosts can overrule it."""
+    NAMED = enum.auto()
+    """The user's explicit choice, which only a stored removal overrules."""
+    REPORTED = enum.auto()
+    """The directory or mDNS. The agent needs an admission, or a known host that lists it."""
+
+
+class NodeRemoved(Refused):
+    def __init__(self, name: str, mesh: str) -> None:
+        fix = "use another host, or admit this one again with `qd deploy` or an invitation"
+        super().__init__("unverified", f"{name}: was removed from mesh {mesh}; {fix}")
+
+
+class VerifiedClient(Client):
+    def __init__(
+        self,
+        link: Link,
+        hello: Hello,
+        home: Home,
+        operator_key: Path | None,
+        origin: Origin,
+        entry: RunEntry | None = None,
+    ) -> None:
+        super().__init__(link, hello, entry)
+        self._home = home
+        self._operator_key = operator_key
+        self.origin = origin
+        self.tickets = TicketSigner(self, home, operator_key)
+        self._sync: AccessSync | None = None
+
+    def access_sync(self) -> AccessSync:
+        if self._sync is None:
+            from tui.client.access_sync import AccessSync  # late: most commands only compare digests
+
+            self._sync = AccessSync(self, self._home, self._operator_key, self.origin)
+        return self._sync
+
+    async def verify_agent(self, warn: PrintLine) -> AccessSet:
+        return await self.access_sync().verify(warn)
+
+    async def catch_up(self) -> bool:
+        """Exchanges access records with the agent if the digests differ, and returns True if they did.
+
+        Raises Refused `unverified`, and closes the connection, if the agent was removed or other hosts contradict it.
+        """
+        if not needs_exchange(self._home, self.hello, self.node_id):
+            return False
+        try:
+            await self.access_sync().update()
+        except QuarterdeckError as error:
+            if isinstance(error, Refused) and error.code in ("unverified", "signing"):
+                await self.close()
+                raise
+            # A read must not fail because of this. `verify_agent` repeats the exchange, and reports its error.
+            logger.debug("agent %s: exchanging the access records failed: %s", self.name, error)
+        return True

@@ -1,0 +1,175 @@
+"""Sends ops that change the access set, and makes sure that the hosts store a revocation or removal."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Collection
+from dataclasses import dataclass, field
+
+from agent.chain.admin.access_record import AccessRecord
+from agent.core.api.access import SPREAD_ACCESS, LaggingHost, SpreadRequest
+from agent.core.lists.operators import OPERATORS
+from agent.core.ops.access_args import REMOVED_MAX
+from discovery.errors import LocalError, QuarterdeckError, Refused, Unreachable
+from discovery.versions import other_version
+from tui.client.access_sync import AccessSync, exchange, fetch_access, has_access_set
+from tui.client.client import Client
+from tui.keys.known_hosts import KnownHost
+from tui.keys.signers import Fields, Signer
+from tui.ops.op_result import SUCCESS_RESULTS, OpResult
+from tui.ops.scope import print_notice
+from tui.ops.sender import OpSender
+
+logger = logging.getLogger(__name__)
+
+SPREAD_TIMEOUT_S = 30.0
+CHAIN_LAG_S = 3.0
+"""Time in which a host without an access set has to get a revocation through the admin chain."""
+POLL_EVERY_S = 0.2
+LOGINS_AT_ONCE = 16
+
+
+@dataclass
+class Spread:
+    """The hosts that haven't stored a revocation or removal, by node id."""
+
+    lagging: dict[str, LaggingHost] = field(default_factory=dict)
+
+    @property
+    def silent(self) -> list[str]:
+        """The names of the hosts that don't respond. They learn from their first peer or `qd` command."""
+        return sorted(host.name for host in self.lagging.values() if not host.answers)
+
+    @property
+    def problems(self) -> list[str]:
+        """A line for each host that responds. The command has failed if there is one."""
+        return sorted(
+            f"{host.name} hasn't stored the change ({host.problem}); run `qd deploy {host.name}`, and repeat this command"
+            for host in self.lagging.values()
+            if host.answers
+        )
+
+
+async def send_access_op(
+    client: Client, signer: Signer, verb: str, fields: Fields, timeout_s: float
+) -> OpResult:
+    """Sends an op to the verified agent, and adds it to this machine's access set if the agent accepts it."""
+    client = client.for_mesh(client.mesh)
+    await client.verify_agent(print_notice)
+    sender = OpSender(client, signer)
+    result = await sender.act(verb, client.id, fields, timeout_s)
+    logger.debug("%s: %s (%s)", verb, result["result"], result["code"])
+    sync = client.access_sync()
+    # Without the agent's older records, a stored revocation would make this machine refuse them after the upgrade.
+    if result["result"] in SUCCESS_RESULTS and sender.last_op and sync and has_access_set(client):
+        try:
+            await sync.store_own(AccessRecord(sender.last_op.message, sender.last_op.signature))
+        except LocalError as error:
+            print_notice(f"a mesh that is rebuilt from this machine's backup would lack the change: {error}")
+    return result
+
+
+def require_done(result: OpResult, step: str) -> None:
+    if result["result"] in SUCCESS_RESULTS:
+        return
+    text = f"{step}: {result['reason'] or result['result']}"
+    raise Refused(str(result["code"]), text) if result["result"] == "refused" else Unreachable(text)
+
+
+async def send_removal(
+    client: Client,
+    signer: Signer,
+    timeout_s: float,
+    nodes: Collection[str],
+    stolen: Collection[str] = (),
+    invitations: Collection[str] = (),
+) -> None:
+    """Sends `remove`, with the fields of `Remove`. Raises Refused `old_build` if the agent has no access set."""
+    if not has_access_set(client):
+        raise Refused("old_build", other_version(client.name))
+    for start in range(0, max(len(nodes), len(invitations)), REMOVED_MAX):
+        batch = sorted(nodes)[start : start + REMOVED_MAX]
+        fields = {
+            "nodes": batch,
+            "stolen": [node for node in batch if node in stolen],
+            "invitations": sorted(invitations)[start : start + REMOVED_MAX],
+        }
+        require_done(await send_access_op(client, signer, "remove", fields, timeout_s), "removing nodes")
+
+
+async def remove_nodes(client: Client, signer: Signer, nodes: Collection[str], timeout_s: float) -> Spread:
+    """Ends the membership of the nodes with these ids, on every host that responds. The agent must stay a member."""
+    await send_removal(client, signer, timeout_s, nodes)
+    return await spread(client)
+
+
+async def spread(client: Client, revoked: Collection[str] = (), *, is_own_key: bool = False) -> Spread:
+    """Makes every host that responds store all revocations and removals.
+
+    The agent passes them on to its peers, and this machine takes them to the known hosts that the agent doesn't reach.
+    `revoked` has the keys to look for on hosts without an access set. `is_own_key` says that the operator's is among
+    them, so that a refused login is the proof.
+    """
+    client = client.for_mesh(client.mesh)
+    sync = client.access_sync()
+    result = Spread()
+    reached: set[str] = set()
+    if has_access_set(client):
+        try:
+            access = sync.access if sync else await fetch_access(client)
+            running = {row.id for row in await client.nodes(client.mesh) if row.is_up}
+            response = await client.call(SPREAD_ACCESS, SpreadRequest(access.removal_ids), SPREAD_TIMEOUT_S)
+            result.lagging = {host.id: host for host in response.lagging}
+            reached = running - result.lagging.keys()
+        except QuarterdeckError as error:
+            if not is_own_key:
+                raise
+            logger.debug("the agent no longer serves the revoked key: %s", error)
+    if sync is None:
+        return result
+
+    slots = asyncio.Semaphore(LOGINS_AT_ONCE)
+
+    async def take_to(host: KnownHost) -> None:
+        try:
+            async with slots:
+                await _deliver(sync, host, revoked)
+        except Unreachable as error:
+            result.lagging.setdefault(host.id, LaggingHost(host.id, host.name, False, str(error)))
+            return
+        except QuarterdeckError as error:
+            if not (is_own_key and isinstance(error, Refused) and error.code == "revoked"):
+                result.lagging[host.id] = LaggingHost(host.id, host.name, True, str(error))
+                return
+        result.lagging.pop(host.id, None)
+
+    await asyncio.gather(*(take_to(host) for host in sync.known_hosts() if host.id not in reached))
+    return result
+
+
+async def _deliver(sync: AccessSync, host: KnownHost, revoked: Collection[str]) -> None:
+    """Logs in to a host and sends it the records. Raises Refused unless it stores them, or Unreachable."""
+    _, client = await sync.log_in_to_one_of([host])
+    if isinstance(client, Refused):
+        raise client
+    async with client:
+        if not has_access_set(client):
+            await _wait_for_chain(client, revoked)
+            return
+        _, refused_ids = await exchange(client, sync.access)
+        if not refused_ids.isdisjoint(sync.access.removal_ids):
+            raise Refused("not_kept", "it refuses the records, or can't write them")
+
+
+async def _wait_for_chain(client: Client, revoked: Collection[str]) -> None:
+    """Waits until an agent without an access set has the revocations, which only its peers can give it."""
+    deadline = time.monotonic() + CHAIN_LAG_S
+    while True:
+        keys = (await client.fetch(OPERATORS)).typed_rows()
+        if {key.fingerprint for key in keys if key.revoked}.issuperset(revoked):
+            return
+        if time.monotonic() >= deadline:
+            raise Refused("old_build", "it runs another version, and is cut off from the other hosts")
+        await asyncio.sleep(POLL_EVERY_S)
