@@ -211,10 +211,13 @@ def test_lock_out_beside_0_7_0_expels_the_thief_and_replaces_the_key_after_the_u
     assert set(deaths(*remaining)) <= {"web-3"}
 
 
-def test_lock_out_in_a_mesh_of_only_0_7_0_is_complete(site: Site, previous_code: Path) -> None:
+def test_lock_out_in_a_mesh_of_only_0_7_0_expels_the_thief(site: Site, previous_code: Path) -> None:
     host, stolen = site.deploy("web-1", "web-2")
     run_previous(host, previous_code)
     wait_for_members(host.own, stolen.own)
 
-    assert lock_out(site.desk, "forget", "web-2")["hosts"] == ["web-1"]
-    assert_locked_out([stolen], [host.own])
+    report = lock_out(site.desk, "forget", "web-2", status=1)
+
+    assert "web-1 runs another version" in report["problems"][0]
+    wait_for_members(host.own)
+    assert accepted_logins(stolen, host.own) == set()
