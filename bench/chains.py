@@ -18,6 +18,7 @@ import msgspec
 
 from agent.chain import Dispatched, Failed
 from agent.chain.admin import admin_record
+from agent.chain.admin.access_set import AccessSet
 from agent.chain.admin.admin_chain import AdminChain
 from agent.chain.admin.admin_fold import AdminFold
 from agent.chain.journal.postmortem import fold_postmortem
@@ -37,6 +38,7 @@ from discovery.rpc import Method, Request, Response
 MESH = "alpha"
 OPERATOR = Identity.from_seed(b"o" * 32)
 ROSTER = f'environment="QD_ROLE=admin" {OPERATOR.pub_openssh("bench")}'
+ACCESS = AccessSet(MESH, ROSTER)
 BAR_COMMIT_MS = 10.0
 BAR_REPLICATED_MS = 30.0
 BAR_APPENDED = 5000.0
@@ -76,7 +78,7 @@ class _Node:
         self.replicas = Replicator(
             self.store, me=self.identity.id, members=lambda: self.members, call=self.call
         )
-        self.admin = AdminChain(self.store, self.replicas, self.identity, MESH, ROSTER)
+        self.admin = AdminChain(self.store, self.replicas, self.identity, lambda: ACCESS)
         self._listener: Listener | None = None
 
     async def call(
@@ -258,7 +260,7 @@ def _admin_fold(records: int) -> Iterator[Figure]:
             raise RuntimeError(event and event.defect)
         read.append(event)
     yield Figure("admin record read, its op's signature checked", "µs", [1e6 * took_read / records])
-    fold = AdminFold(ROSTER)
+    fold = AdminFold(ROSTER, ACCESS.state)
     late = read.pop(records // 2)
     began = time.perf_counter()
     fold.add(read)
@@ -286,7 +288,7 @@ async def _admin_held(place: Path, records: int) -> AsyncIterator[Figure]:
         for what in ("the first time: each read, its op's signature checked", "from a checkpoint"):
             gc.collect()
             tracemalloc.start()
-            admin = AdminChain(node.store, node.replicas, node.identity, MESH, ROSTER)
+            admin = AdminChain(node.store, node.replicas, node.identity, lambda: ACCESS)
             await admin.load()
             gc.collect()
             held = tracemalloc.get_traced_memory()[0]
@@ -296,7 +298,7 @@ async def _admin_held(place: Path, records: int) -> AsyncIterator[Figure]:
             took = []
             for _ in range(5 if starts else 1):
                 began = time.perf_counter()
-                await AdminChain(node.store, node.replicas, node.identity, MESH, ROSTER).load()
+                await AdminChain(node.store, node.replicas, node.identity, lambda: ACCESS).load()
                 took.append(1000 * (time.perf_counter() - began))
             starts.append(took)
         yield Figure(f"admin state of {records:,} records at a start", "ms", starts[1], BAR_START_MS)

@@ -36,6 +36,7 @@ OP = "op"
 JOIN = "join"
 MESH = "mesh"
 KNOCK = "knock"
+NODE = "node"
 BACKBONE = "backbone"
 MEMBERS = frozenset({MEMBER})
 READERS = frozenset({HOME, OP})
@@ -137,7 +138,7 @@ RIGHTS: dict[str, Right] = {
     **_each(Right(ANYBODY, None), "hello", "challenge", "known_keys", "op"),
     **_each(Right(ANYBODY), "run", "run_resume", "copy", "confirm_change"),
     **_each(Right(READERS), "invite", "artifact_put"),
-    **_each(Right(READERS, None), "holders", "prove_mesh_key", "vouch"),
+    **_each(Right(READERS, None), "holders"),
     # Lists, and each node's share of them.
     **{method: right for spec in LISTS.values() for method, right in _list_rights(spec).items()},
     **_each(Right(READERS), "past", "history", "unsendable", "alert_rules"),
@@ -192,8 +193,7 @@ RIGHTS: dict[str, Right] = {
     "greet": Right(READERS, ADMIN),
     "own_greet": Right(MEMBERS),
     # Between nodes.
-    **_each(Right(MEMBERS), "push_pull", "gossip", "by_relay", "echo", "keyring", "watched_meshes"),
-    "own_lock_out": Right(MEMBERS),
+    **_each(Right(MEMBERS), "push_pull", "gossip", "by_relay", "echo", "watched_meshes"),
     "own_kept_out": Right(MEMBERS),
     **_each(
         Right(MEMBERS), "machine", "inventory", "ages", "reads_spec", "job_begin", "job_lacks", "connect_back"
@@ -208,6 +208,11 @@ RIGHTS: dict[str, Right] = {
     "directory": Right(FORWARDERS),
     "backbone_push_pull": Right({BACKBONE}),
     "knock": Right({KNOCK}),
+    "access": Right(OWN_MESH | {KNOCK, NODE}, None),
+    "spread_access": Right(READERS),
+    "unsigned_nodes": Right(READERS),
+    "own_waiting": Right(MEMBERS),
+    "keyring": Right({MEMBER, NODE}),
     **_each(Right({JOIN}), "admission", "join"),
 }
 

@@ -7,13 +7,14 @@ import msgspec
 from agent.context.node_context import NodeContext
 from agent.mesh.access.invitation_rules import InvitationRules
 from agent.mesh.access.key_policy import has_admin
-from agent.mesh.access.lock_out import LockOutGuard
+from agent.mesh.access.member_gate import MemberGate
 from agent.mesh.access.version_checks import VersionChecks
-from agent.mesh.access.vouching import Vouching
 from agent.mesh.admission.genesis_file import first_operator_lines
 from agent.mesh.admission.invitations import Invitations
 from agent.mesh.admission.join_bundle import JoinBundles
+from agent.mesh.admission.own_admission import own_records
 from agent.mesh.federation.fanout import Fanout
+from agent.migrations.access_import import AccessImport
 from agent.migrations.copied_cleanup import CopiedLineCleanup
 from agent.migrations.copied_lines import KnownCopies
 from agent.node.gossip import Gossip
@@ -23,11 +24,11 @@ from agent.programs.node_chains import NodeChains
 
 
 class Access(msgspec.Struct, frozen=True):
-    """A node's components for invitations, locking out hosts, and disabling copied operator keys."""
+    """A node's components for invitations, the membership filter, and disabling copied operator keys."""
 
     invitations: Invitations
-    lock_outs: LockOutGuard
-    vouching: Vouching
+    gate: MemberGate
+    imports: AccessImport
     version_checks: VersionChecks
     copied_lines: CopiedLineCleanup
 
@@ -36,8 +37,12 @@ def make_access(
     context: NodeContext, gossip: Gossip, network: Network, chains: NodeChains, fanout: Fanout
 ) -> Access:
     keys = network.keys
-    lock_outs = LockOutGuard(gossip.pool, keys, network.router, fanout)
-    rules = InvitationRules(chains.authority, lambda: keys.ring, lambda: lock_outs.active() is not None)
+    access = network.access
+    imports = AccessImport(context, access, chains.store, network.federation.inventory)
+    imports.run()
+    access.apply(own_records(context, access.access))
+    gate = MemberGate(access, gossip.pool, network.router, fanout, network.access_sync.ask)
+    rules = InvitationRules(chains.authority, lambda: keys.ring, lambda: False)
 
     def has_signed(fingerprint: str) -> bool:
         return chains.admin.last_position(fingerprint) is not None
@@ -65,5 +70,4 @@ def make_access(
         lambda: has_admin(authority.accepted().roster, wall_ms()),
         context.events.emit,
     )
-    vouching = Vouching(keys.secrets, lock_outs.admits)
-    return Access(invitations, lock_outs, vouching, VersionChecks(gossip.swim, keys, fanout), copied_lines)
+    return Access(invitations, gate, imports, VersionChecks(gossip.swim, keys, fanout), copied_lines)

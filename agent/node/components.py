@@ -61,6 +61,7 @@ def make_api(resources: NodeResources, gossip: Gossip, network: Network, workloa
         authority=workload.chains.authority,
         invitations=workload.access.invitations,
         ssh_join=network.ssh_join,
+        access=network.access,
     )
     listener = Listener(
         resources.tcp,

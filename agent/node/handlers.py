@@ -145,6 +145,7 @@ class NodeHandlers:
             authority=workload.chains.authority,
             invitations=workload.access.invitations,
             duplicates=workload.chains.duplicates,
+            access=workload.chains.access.own,
         )
         self.job_methods = JobMethods(workload.jobs, forwarder)
         self.sshd_methods = SshdMethods(context, forwarder, ops, self._name_of, context.settings.ssh_port)
@@ -395,6 +396,7 @@ class NodeHandlers:
             chains=chains,
             name_conflicts=network.name_conflicts,
             version_checks=self.workload.access.version_checks,
+            gate=self.workload.access.gate,
             alert_checks=self.contact_methods.doctor_checks,
             lists=self.lists,
         )

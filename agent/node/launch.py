@@ -128,6 +128,7 @@ def _listen(components: Components, stack: ComponentStack) -> None:
         components.resources.context.start_ms,
     )
     notes: dict[NoteName, SyncNotes] = {
+        "access": GuardedSyncNotes("keys", network.access_sync),
         "ring": GuardedSyncNotes("keys", network.keys),
         "chains": GuardedSyncNotes("chains", workload.chains),
         "data": GuardedSyncNotes("copies", workload.data),
@@ -184,6 +185,9 @@ async def _begin_work(components: Components, stack: ComponentStack) -> None:
     link_auth = components.api.link_auth
     await refuse_duplicate(context, own_addrs, lambda: link_auth.own_calls)
     tasks = components.resources.tasks
+    await components.network.access.save()
+    if components.network.access.write_problem is None:
+        workload.access.imports.mark_done()
     await tasks.of("chains").begin(chains.begin)
     await tasks.of("placement").begin(assignments.begin)
     tasks.of("copies").retrying(data.start)()

@@ -12,8 +12,10 @@ from typing import TYPE_CHECKING, cast
 
 from agent.context.node_context import NodeContext
 from agent.core.ops.message import role_suffices
+from agent.core.rights import NODE
 from agent.mesh.access.authority import Authority
 from agent.mesh.admission.invitations import Invitations
+from agent.mesh.admission.node_access import NodeAccess
 from agent.mesh.federation.federation import Federation
 from agent.mesh.network.connections import ConnectionPool
 from agent.mesh.network.ssh_join import SshJoin
@@ -23,7 +25,7 @@ from agent.process.home.own_keys import file_version
 from agent.process.tasks import PEER_ERRORS, Tasks
 from discovery.bounded_dict import BoundedDict
 from discovery.errors import LocalError, Refused
-from discovery.identity import node_id, openssh_blob, openssh_pub
+from discovery.identity import id_text, node_id, openssh_blob, openssh_pub
 from discovery.links import OPERATOR_USERNAME, Link, Login, SessionHandler, StockSession
 from discovery.links.key_proof import MISSING_PROOF, WRONG_PROOF
 from discovery.links.limits import LoginKind, Role
@@ -60,6 +62,7 @@ class LinkAuth:
         authority: Authority,
         invitations: Invitations,
         ssh_join: SshJoin,
+        access: NodeAccess,
     ) -> None:
         self._context = context
         self._swim = swim
@@ -68,6 +71,7 @@ class LinkAuth:
         self._authority = authority
         self._invitations = invitations
         self._ssh_join = ssh_join
+        self._access = access
         self._report_times: deque[float] = deque()
         self._repeats: dict[tuple[str, str, str | None], int] = {}
         """Refusals since the last event, by code, host and key."""
@@ -122,6 +126,13 @@ class LinkAuth:
                 self.own_calls += 1
             member = self._swim.members.get(node_id(pub))
             return self._member_login("member", member, pub, key_line)
+        # A node that fetches the access records and the mesh key, or learns of its removal.
+        if username == NODE:
+            self._access.reload()
+            admitted = self._access.access.state.members.get(id_text(node_id(pub)))
+            if (admitted is not None and admitted.pub == pub) or self._access.is_removed(node_id(pub)):
+                return Login("node", node_id(pub), pub, key_fingerprint, None, key_line)
+            return self._member_login("member", None, pub, key_line)
         # A node in the gossip pool between meshes.
         if username == "backbone":
             if self._federation.backbone.connections is None:
@@ -188,7 +199,7 @@ class LinkAuth:
         command or another mesh is monitored, and closed if its key is revoked.
         """
         if link.login.kind == "member" and link.login.node not in self._swim.members:
-            # A client can delay its link until a lock-out has passed.
+            # A client can delay its link until after its removal.
             logger.debug("closing the link of a node that was removed after its login")
             link.abort()
         elif link.login.kind == "member":

@@ -54,7 +54,7 @@ def method_table(handlers: NodeHandlers) -> dict[str, Handler]:
         context.name,
         context.settings.max_role,
         partial(_record_refusal, handlers),
-        handlers.workload.access.lock_outs.is_expelled,
+        lambda node: not handlers.workload.access.gate.admits(node),
         context.settings.restriction,
         Requesters(context.id, handlers.workload.chains.authority),
     )
@@ -81,7 +81,8 @@ def _peer_methods(handlers: NodeHandlers) -> dict[str, Handler]:
         **network.federation.directory_server.methods(),
         **network.keys.methods(),
         **workload.access.invitations.methods(),
-        **workload.access.lock_outs.methods(),
+        **network.access_sync.methods(network.federation.inventory),
+        **workload.access.gate.methods(),
         **workload.access.version_checks.methods(),
         **GreetMethods(network.seeds, network.federation.backbone, handlers.fanout).methods(),
         **network.federation.inventory_sync.methods(),
@@ -102,7 +103,6 @@ def _client_methods(handlers: NodeHandlers) -> dict[str, Handler]:
     return {
         **handlers.op_methods.methods(),
         **handlers.fleet_methods.methods(),
-        **handlers.workload.access.vouching.methods(),
         **NODE.serve(with_changes(lazy(lambda: handlers.read_methods.node))),
         **LAST.serve(with_changes(lazy(lambda: handlers.read_methods.last))),
         **SPEC_TEXT.serve(handlers.spec_methods.spec_text),

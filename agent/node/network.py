@@ -6,7 +6,9 @@ from functools import partial
 
 import msgspec
 
+from agent.mesh.admission.access_sync import AccessSync
 from agent.mesh.admission.key_rotation import KeyRotation
+from agent.mesh.admission.node_access import NodeAccess
 from agent.mesh.federation.federation import Federation
 from agent.mesh.federation.known_meshes import KnownMeshes
 from agent.mesh.federation.name_conflict import NameConflicts
@@ -27,6 +29,8 @@ class Network(msgspec.Struct, frozen=True):
     """The components through which a node reaches other nodes. No link is opened before gossip starts."""
 
     connections: ConnectionPool
+    access: NodeAccess
+    access_sync: AccessSync
     keys: KeyRotation
     advertised: AdvertisedAddrs
     seeds: Seeds
@@ -46,12 +50,17 @@ def make_network(resources: NodeResources, gossip: Gossip, stack: ComponentStack
     pool = gossip.pool
     # The logins need the mesh keys, and the rotation of those keys needs the connections.
     connections = ConnectionPool(pool, context.identity, partial(usable_addrs, pool), lambda: keys.secrets())
+    access = NodeAccess(context)
+    access_sync = AccessSync(access, swim, connections.call)
+    stack.add(access_sync)
     keys: KeyRotation = KeyRotation(
         resources.key_file,
         resources.kept_keys,
         me=context.id,
         identity=context.mesh_identity,
         members=lambda: swim.members,
+        is_member=access.is_member,
+        may_get_keys=access_sync.may_get_secrets,
         call=connections.call,
         emit=context.events.emit,
     )
@@ -84,14 +93,16 @@ def make_network(resources: NodeResources, gossip: Gossip, stack: ComponentStack
     gossip.names.add_lookups(meshes.name_of, federation.inventory.last_name)
     return Network(
         connections,
+        access,
+        access_sync,
         keys,
         advertised,
         seeds,
-        SshJoin(context, pool, keys, resources.tasks.of("links")),
+        SshJoin(context, pool, keys, access, access_sync, resources.tasks.of("links")),
         router,
         NatWatch(pool, connections),
         PathChecks(swim, connections, router, advertised),
         federation,
-        NameConflicts(context, gossip.port, swim, keys, seeds),
+        NameConflicts(context, gossip.port, swim, keys, seeds, access.is_removed),
         PublisherRoutes(swim, router, federation),
     )

@@ -17,6 +17,7 @@ from functools import partial
 from pathlib import Path
 
 from agent.core.settings.config import Settings
+from agent.mesh.admission.own_admission import adopt_joined_key
 from agent.mesh.federation.federation import Federation
 from agent.node.absence import absence_after_goodbye_s
 from agent.node.component_stack import ComponentStack
@@ -67,6 +68,7 @@ class Node:
         manager = ServiceManager()
         async with ComponentStack() as stack:
             stack.callback(block_until_writes_done)  # runs last; `execv` would lose the queued writes
+            adopt_joined_key(self._settings, self._home)
             resources = await open_resources(self._settings, self._home, self.shutdown, self._times, stack)
             components = make_components(resources, stack)
             await launch(components, stack)

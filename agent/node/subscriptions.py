@@ -105,13 +105,13 @@ def _subscribe_to_network(components: Components) -> None:
     topics.lan_addrs_found.subscribe(
         tasks.of("federation").guard(network.federation.backbone.greet_lan_addrs)
     )
-    network.keys.expired.subscribe(
-        tasks.of("keys").guard(components.workload.access.lock_outs.disconnect_former_members)
+    network.keys.replaced.subscribe(tasks.of("seeds").retrying(network.seeds.greet_all))
+    workload = components.workload
+    network.access.changed.subscribe(
+        tasks.of("keys").retrying(workload.access.gate.access_changed),
+        tasks.of("chains").retrying(workload.chains.access_changed),
     )
-    network.keys.replaced.subscribe(
-        tasks.of("keys").retrying(components.workload.access.lock_outs.expel_all),
-        tasks.of("seeds").retrying(network.seeds.greet_all),
-    )
+    workload.chains.admin.record_read.subscribe(tasks.of("chains").guard(workload.access.imports.observe))
 
 
 def _subscribe_to_admin_state(components: Components, orders: OrderPickup) -> None:
@@ -137,7 +137,6 @@ def _subscribe_to_admin_state(components: Components, orders: OrderPickup) -> No
             workload.assignments.evaluate_soon()  # moves the daemons that were assigned to a forgotten node
 
     topics.admin_state_changed.subscribe(
-        tasks.of("keys").retrying(workload.access.lock_outs.admin_changed),
         tasks.of("keys").retrying(components.network.keys.admin_changed),
         tasks.of("operators").retrying(workload.access.copied_lines.admin_changed),
         tasks.of("secrets").retrying(workload.secrets.admin_changed),

@@ -110,7 +110,7 @@ def make_workload(
     router = network.router
     engine = Engine(context, gossip.pool, shutdown, connections, name_of)
     fanout = Fanout(swim, network.federation, router)
-    chains = NodeChains(context, swim, shutdown, engine, connections, fanout, name_of)
+    chains = NodeChains(context, swim, shutdown, engine, connections, fanout, network.access_sync, name_of)
     stack.add(chains)
 
     own_snapshots = LocalSnapshots(engine.daemons, context.id)
@@ -160,7 +160,6 @@ def make_workload(
         shutdown,
         engine,
         invitations=access.invitations,
-        lock_outs=access.lock_outs,
         keys=network.keys,
         tags=NodeTags(context, gossip.pool, lambda: chains.spec, assignments.evaluate_soon),
     )
@@ -170,7 +169,7 @@ def make_workload(
     jobs = JobManager(context, swim, router, fanout, engine, chains, health, name_of)
     services = ServiceHandlers(DaemonHandlers(context, engine, assignments, name_of), engine, host_services)
     handlers = node_handlers.handlers() | services.handlers() | JobHandlers(jobs, swim).handlers()
-    secrets = SecretSync(context, fanout)
+    secrets = SecretSync(context, fanout, network.access_sync.may_get_secrets)
     handlers |= SecretHandlers(context, chains, secrets, partial(check_new_contact, context)).handlers()
 
     def check_op(op: Op) -> None:

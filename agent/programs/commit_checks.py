@@ -57,7 +57,7 @@ class CommitChecks:
             self._check_spec(op.args, content, spec)
             await self._check_trial(op)
         if isinstance(op.args, Grant):
-            self._check_grant(op.args)
+            self._check_grant(op.args, op.op_id)
         if isinstance(op.args, Revoke):
             self._require_admin(op.args.fingerprint, None)
         if isinstance(op.args, OrderArgs):
@@ -142,7 +142,7 @@ class CommitChecks:
             logger.debug("confirmation refused: %d hosts have rolled back", len(rolled_back))
             raise Refused("too_late", f"{some_names(rolled_back)}: already rolled back to the previous spec")
 
-    def _check_grant(self, args: Grant) -> None:
+    def _check_grant(self, args: Grant, op_id: str) -> None:
         """Raises Refused if the key is expired or revoked, or if no admin would remain."""
         # The admin chain's fold reports a malformed line.
         with log_and_ignore(logger, "checking a grant", LocalError):
@@ -153,6 +153,10 @@ class CommitChecks:
                 )
             if grant.fingerprint in self._admin.state().cuts:
                 raise Refused("revoked_key", "that key was revoked; a new one is needed")
+            current = self._admin.state().roster.get(grant.fingerprint)
+            if current is not None and (current.op_id or "") > op_id:
+                problem = f"the current role of {grant.comment} was granted later, by your machine's clock"
+                raise Refused("superseded", f"{problem}; correct the clock, or revoke the key")
             self._require_admin(grant.fingerprint, line)
 
     def _require_admin(self, changed_key: str, new_line: Line | None) -> None:
@@ -162,7 +166,7 @@ class CommitChecks:
         check it, because a replay must give the same result at any time.
         """
         state = self._admin.state()
-        others = [key for key in state.roster if key != changed_key and key not in state.cuts]
+        others = [key for key in state.roster if key != changed_key]
         lines = [parse_grant(state.roster[key].line)[1] for key in others]
         if new_line is not None:
             lines.append(new_line)

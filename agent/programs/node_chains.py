@@ -16,11 +16,11 @@ import time
 from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any
 
+from agent.chain.admin.access_record import AccessRecord, is_access_op
 from agent.chain.admin.admin_chain import AdminChain
 from agent.chain.admin.admin_state import AdminState
 from agent.chain.admin.admin_state import Spec as SpecRecord
-from agent.chain.admin.unstored_access import UnstoredAccess
-from agent.chain.hlc import Position
+from agent.chain.hlc import ORIGIN, Position
 from agent.chain.journal.effects import record_effect
 from agent.chain.replication.feed_server import ADMIN, ALERTS, JOBS
 from agent.chain.replication.feed_store import FeedStore
@@ -34,14 +34,13 @@ from agent.core.lists.list_spec import Row
 from agent.core.ops.message import NAMESPACE, Op, role_suffices
 from agent.core.ops.operators_file import Operators
 from agent.mesh.access.authority import Authority
-from agent.mesh.admission.genesis_file import restore_genesis
+from agent.mesh.admission.access_sync import AccessSync
 from agent.mesh.federation.fanout import Fanout
 from agent.mesh.network.connections import ConnectionPool
 from agent.mesh.network.duplicate_identity import PROCESS, TWINS, DuplicateIdentity, encode_process
 from agent.process.event_log import wall_ms
 from agent.process.home.own_keys import WatchedFingerprint
 from agent.process.shutdown import Shutdown
-from agent.process.system.disk_threads import is_stalled
 from agent.process.tasks import Tasks
 from agent.process.ticker import longer_when_idle, tick_or_event
 from agent.programs.commit_checks import CommitChecks
@@ -99,10 +98,12 @@ class NodeChains:
         engine: Engine,
         connections: ConnectionPool,
         fanout: Fanout,
+        access: AccessSync,
         name_of: Callable[[int], str],
     ) -> None:
         self._context = context
         self._swim = swim
+        self.access = access
         self._engine = engine
         self._name_of = name_of
         self._topics = context.topics
@@ -133,25 +134,22 @@ class NodeChains:
             ready=lambda: engine.loop.life.joined and not life.stopping,
         )
         self.store.changed.subscribe(self._on_chain_changed)
-        genesis, lost = restore_genesis(context.home, context.mesh, context.journal)
+        lost = access.own.genesis_warning
         self._losses = [lost] if lost else []
         """Messages about lost files other than the chain database."""
-        self._genesis = _roster_hash(genesis)
+        self._genesis = _roster_hash(access.own.access.genesis)
         self._other_genesis: set[int] = set()
         """Members whose initial operator list differs from this node's."""
         self.admin = AdminChain(
             self.store,
             self.replicas,
             context.identity,
-            context.mesh,
-            genesis,
+            lambda: access.own.access,
             limit_bytes=context.settings.admin_chain_limit,
         )
-        unstored = UnstoredAccess(self.store, context.mesh, self.admin.state, self._release_reserve)
-        self.store.make_room = unstored.handle_refusal
         self.authority = Authority(
             Operators(context.home.operators_file),
-            unstored.state,
+            self.admin.state,
             WatchedFingerprint(context.home.operator_key_file),
         )
         """Authorizes keys against this host's operators file and the mesh's roster."""
@@ -178,15 +176,6 @@ class NodeChains:
         """Returns the names of the other live hosts, by node id."""
         records = (member.record for member in self._swim.members.values() if member.present)
         return {id_text(record.id): record.name for record in records if record.is_host}
-
-    async def _release_reserve(self) -> bool:
-        """Deletes a placeholder file to free disk space after a failed write. Returns True if one was deleted.
-
-        Does nothing if the disk is stalled or isn't low on space, because more space wouldn't help then.
-        """
-        if is_stalled() or not await self._context.folder.is_low_on_space():
-            return False
-        return await self._context.journal.release_reserve()
 
     async def begin(self) -> None:
         """Loads the admin chain from disk. If that fails, the daemons keep running under the local backup of the spec."""
@@ -224,9 +213,11 @@ class NodeChains:
             reported = problems
             await tick_or_event(longer_when_idle(FOLD_EVERY_S), self._admin_changed)
             self._admin_changed.clear()
+            self.access.own.reload()
             state = await self.admin.catch_up()
             self._topics.admin_state_changed.publish(state)
             self._apply_spec(state)
+            await self.access.own.save()
             await self._restore.apply()
             if self._audit is not None:
                 self._audit.drop_idle_index()
@@ -286,6 +277,9 @@ class NodeChains:
 
     # --- folded state
 
+    def access_changed(self) -> None:
+        self._admin_changed.set()
+
     def _on_chain_changed(self, chain: str) -> None:
         if chain == ADMIN:
             self._admin_changed.set()
@@ -308,7 +302,9 @@ class NodeChains:
 
     def _apply_spec(self, state: AdminState) -> None:
         """Activates the admin chain's current spec, if it has changed and this node can read it."""
-        wanted = self.trial.spec_in_force(state.spec)
+        # Without a spec, a removed node runs no daemons, checks or patch windows.
+        is_removed = state.is_locked_out(id_text(self._context.id))
+        wanted = None if is_removed else self.trial.spec_in_force(state.spec)
         if wanted != self._chain_spec:
             self._chain_spec = wanted
             self._spec_wanted_s = time.monotonic()
@@ -402,6 +398,8 @@ class NodeChains:
         # The `base` of a spec is checked before its record is written. No other spec may come in between.
         async with self._apply_lock if op.verb == "apply" else contextlib.nullcontext():
             await self._checks.check(op, content, self.spec_record)
+            if is_access_op(op):
+                return await self._commit_access(AccessRecord(message, signature), by)
             spec = content if op.verb == "apply" else None  # the value of a secret is stored apart
             committed: CommitResult = await self.admin.commit_op(
                 message, signature, by, spec, timeout_s=COMMIT_WAIT_S
@@ -409,6 +407,24 @@ class NodeChains:
             state = await self.admin.catch_up()
             self._topics.admin_state_changed.publish(state)
             self._apply_spec(state)
+        return committed
+
+    async def _commit_access(self, record: AccessRecord, by: str) -> CommitResult:
+        """Stores an op in the access set, where it takes effect, and then in the admin chain, for the audit log."""
+        merge = await self.access.own.add([record])
+        if merge.refused:
+            raise merge.refused[0]
+        exchanges = self.access.spread()
+        committed = CommitResult(self.store.head_of(ADMIN, self._context.identity.pub), ORIGIN, "local")
+        with log_and_ignore(logger, "adding an access record to the audit log", Refused):
+            committed = await self.admin.commit_op(
+                record.message, record.signature, by, timeout_s=COMMIT_WAIT_S
+            )
+        if exchanges:
+            await asyncio.wait(exchanges, timeout=COMMIT_WAIT_S)
+        state = await self.admin.catch_up()
+        self._topics.admin_state_changed.publish(state)
+        self._apply_spec(state)
         return committed
 
     async def result(self, op_id: str, verb: str, result: str, reason: str | None, *, last: bool) -> None:
@@ -519,11 +535,7 @@ class NodeChains:
         mismatch.
         """
         problems = [*self._damage(), *self.duplicates.problems(), *filter(None, [self.admin.size_warning()])]
-        lock_out = self.admin.state().lock_out
-        if lock_out is not None and lock_out.generation is None:
-            problems.append(
-                "a lock-out was interrupted, so no other node can join; repeat the command with --stolen"
-            )
+        problems += self.access.problems()
         others = sorted(self._name_of(node) for node in self._other_genesis)
         if others:
             names = some_names(others, MAX_NAMED)

@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import logging
 import random
+from collections.abc import Callable
 
 from agent.chain.admin.admin_state import AdminState
 from agent.context.node_context import NodeContext
@@ -30,7 +31,7 @@ from discovery.identity import id_text
 from discovery.links import Handler, Link
 from discovery.member import Member
 from discovery.rpc import Empty
-from discovery.versions import may_get_new_secrets, secrets_withheld
+from discovery.versions import secrets_withheld
 
 logger = logging.getLogger(__name__)
 
@@ -45,18 +46,17 @@ RETRY_BACKOFF_S = Backoff(0.5, 30.0)
 class SecretSync:
     """Keeps this node's secret store in step with the secrets and contacts that the replicated admin log lists."""
 
-    def __init__(self, context: NodeContext, fanout: Fanout) -> None:
+    def __init__(self, context: NodeContext, fanout: Fanout, may_get_secrets: Callable[[int], bool]) -> None:
         self._store = context.folder.secrets
         self._own_id = id_text(context.id)
         self._changed = context.topics.secrets_changed
         self._fanout = fanout
-        self._has_removal = False
+        self._may_get_secrets = may_get_secrets
         self._wake = asyncio.Event()
         self._pause_s = RETRY_BACKOFF_S.initial
 
     def admin_changed(self, state: AdminState) -> None:
         """Deletes the secrets and contact URLs that `state` no longer lists, and triggers a fetch of the new ones."""
-        self._has_removal = state.has_removal
         secrets = state.secrets
         contacts = state.contacts
         if state.is_locked_out(self._own_id):
@@ -121,7 +121,7 @@ class SecretSync:
         return [member for member in members if may_hold_secrets(member.record.kind, member.record.max_role)]
 
     def _may_send_to(self, member: Member) -> bool:
-        return may_get_new_secrets(member.record, after_removal=self._has_removal)
+        return self._may_get_secrets(member.id)
 
     def excluded_hosts(self) -> list[str]:
         """Returns the names of the live hosts that get no values until they are upgraded."""

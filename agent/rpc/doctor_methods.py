@@ -22,6 +22,7 @@ from agent.core.lists.services import SERVICES
 from agent.core.self_test_result import last_self_test
 from agent.core.tickets import requester
 from agent.host.services.systemd.systemd_services import NO_SYSTEMD
+from agent.mesh.access.member_gate import MemberGate
 from agent.mesh.access.version_checks import VersionChecks
 from agent.mesh.federation.fanout import Fanout
 from agent.mesh.federation.federation import Federation
@@ -66,6 +67,7 @@ class DoctorMethods:
         chains: NodeChains,
         name_conflicts: NameConflicts,
         version_checks: VersionChecks,
+        gate: MemberGate,
         alert_checks: Callable[[], Awaitable[list[DoctorCheck]]],
         lists: Lists,
     ) -> None:
@@ -78,6 +80,7 @@ class DoctorMethods:
         self._chains = chains
         self._name_conflicts = name_conflicts
         self._version_checks = version_checks
+        self._gate = gate
         self._alert_checks = alert_checks
 
     async def doctor(self, link: Link, request: Empty) -> DoctorResponse:
@@ -93,7 +96,9 @@ class DoctorMethods:
         get_problems = mesh_problems(self._lists.gather, mesh, requester.get().mesh_role, brief=False)
         get_services = self._lists.gather(SERVICES, Query(mesh=mesh))
         get_operators = self._lists.gather(OPERATORS, Query(all=True))
-        get_mesh_checks = asyncio.gather(self._version_checks.checks(), self._alert_checks())
+        get_mesh_checks = asyncio.gather(
+            self._version_checks.checks(), self._gate.checks(), self._alert_checks()
+        )
         # Each other node reports on itself, including its daemons, Python interpreter and last self-test.
         get_node_reports = self._fanout.call_all(
             others,
@@ -106,7 +111,7 @@ class DoctorMethods:
             get_path_check, get_problems, get_services, get_operators, get_mesh_checks, get_node_reports
         )
 
-        version_checks, alert_checks = mesh_checks
+        version_checks, member_checks, alert_checks = mesh_checks
 
         hosts = {self._swim.local.record.name: self._self_checks.host()}
         for member, report in node_reports.received:
@@ -133,6 +138,7 @@ class DoctorMethods:
                 *self._adoption_checks(daemons, general_notes),
                 *access_checks(operators, self._chains.spec_record, wall_ms()),
                 *version_checks,
+                *member_checks,
                 *alert_checks,
                 *(
                     DoctorCheck(what="services", ok=None, text=text, of_mesh=True)

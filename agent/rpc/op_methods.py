@@ -30,6 +30,7 @@ from agent.mesh.access.authority import Authority
 from agent.mesh.access.authorization import verify_sshsig
 from agent.mesh.access.processor import OpProcessor
 from agent.mesh.admission.invitations import Invitations
+from agent.mesh.admission.node_access import NodeAccess
 from agent.mesh.network.duplicate_identity import DuplicateIdentity
 from agent.process.event_log import wall_ms
 from agent.rpc.forward import Forwarder
@@ -63,6 +64,7 @@ class OpMethods:
         authority: Authority,
         invitations: Invitations,
         duplicates: DuplicateIdentity,
+        access: NodeAccess,
     ) -> None:
         self._context = context
         self._swim = swim
@@ -71,6 +73,7 @@ class OpMethods:
         self._authority = authority
         self._invitations = invitations
         self._duplicates = duplicates
+        self._access = access
 
     def methods(self) -> dict[str, Handler]:
         return {
@@ -99,6 +102,7 @@ class OpMethods:
             "nonce": challenge["nonce"],
             "wall_ms": challenge["wall_ms"],
             "key": link.login.fingerprint,
+            "access": self._access.access.digest,
         }
 
     async def challenge(self, link: Link, request: TargetRequest) -> Challenge:

@@ -68,7 +68,7 @@ class OperatorMethods:
         state = self._chains.admin.state()
         forgotten_ids = (node for node, desired in state.nodes.items() if desired.ended is not None)
         forgotten = {node: self._inventory.last_name(int(node, 16)) or node for node in forgotten_ids}
-        more = ListExtras(own_keys=own_keys, forgotten=forgotten, stolen=sorted(state.stolen))
+        more = ListExtras(own_keys=own_keys, forgotten=forgotten, stolen=sorted(state.removed))
         more["first_keys"] = self._inventory.first_operator_keys()
         return Listing(rows, reports.missing, reports.notes, more=more, row_type=ListedOperator)
 

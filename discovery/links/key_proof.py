@@ -1,7 +1,6 @@
 """Makes and verifies proofs that the two ends of an SSH connection share a mesh key.
 
-A node key alone must not admit its holder. After a theft, the owner may restore a backup and rejoin with the node key
-that the thief has too. Only the mesh key, which a lock-out replaces, distinguishes the two machines.
+The previous release requires the proofs in both directions.
 
 The client sends its proof in the username, as `member:PROOF`. The server sends its proof in a banner, after the login.
 A proof has one MAC for each of the sender's mesh keys, because the two nodes may be in different stages of a key
@@ -37,11 +36,6 @@ def is_valid_proof(proof: str, mesh_keys: Sequence[bytes], side: Side, session_i
     offered = proof.encode().split(b",")
     expected = [_mac(key, side, session_id).encode() for key in mesh_keys]
     return any(hmac.compare_digest(theirs, ours) for theirs in offered for ours in expected)
-
-
-def has_key_expired(keys_before: Sequence[bytes], keys_now: Sequence[bytes]) -> bool:
-    """Returns True if a mesh key has expired in the meantime. An earlier proof may have used only that key."""
-    return not set(keys_before).issubset(keys_now)
 
 
 def split_username(username: str) -> tuple[str, str]:

@@ -11,7 +11,7 @@ from discovery.bounded_dict import BoundedDict
 from discovery.token_bucket import TokenBucket
 
 Role = Literal["append", "observe", "operate", "admin"]
-LoginKind = Literal["member", "home", "op", "mesh", "backbone", "join", "knock"]
+LoginKind = Literal["member", "home", "op", "mesh", "backbone", "join", "knock", "node"]
 
 
 class Login(msgspec.Struct, frozen=True):

@@ -22,7 +22,7 @@ from discovery.swim.ack_proof import AckProofs, SharedKey
 from discovery.swim.delegate import AgingNote, Delegate
 from discovery.swim.join import Joiner
 from discovery.swim.load_reports import LoadReports
-from discovery.swim.member_table import MemberTable, Sign, Verify
+from discovery.swim.member_table import Gate, MemberTable, Sign, Verify
 from discovery.swim.precedence import Tombstone
 from discovery.swim.probing import NONCE_BITS, Prober
 from discovery.swim.push_pull import EMPTY_RESPONSE, StateSync
@@ -224,6 +224,9 @@ class Swim:
         """Passes the messages of one datagram to their handlers, and sends the combined reply."""
         view = self.view
         is_member = sender in view.members
+        if not is_member and not view.gate.admits(sender):
+            self._note_unadmitted(messages, sender, addr)
+            return
         reply: list[bytes] = []
         for message in messages:
             if sender in view.kept_out and type(message) not in _WITH_RECORD:
@@ -239,6 +242,12 @@ class Swim:
             view.send(addr, list(dict.fromkeys(reply)))
         if not is_member and sender not in view.tombstones:
             self._joiner.on_unknown_sender(addr)
+
+    def _note_unadmitted(self, messages: list[wire.AnyMessage], sender: int, addr: Addr) -> None:
+        """Shows the gate the record of a node that may not join. That node gets no response."""
+        for message in messages:
+            if isinstance(message, wire.Hello | wire.HelloAck):
+                self.view.check_record(message.record, sender, addr)
 
     def datagram_refused(self, addr: Addr, now: float) -> None:
         """Handles an ICMP "port unreachable" by checking whether the member at `addr` is still running.
@@ -316,16 +325,13 @@ class Swim:
         self._set_time(now)
         self._joiner.join(addrs)
 
-    def admit_only(self, admits: Callable[[int], bool]) -> None:
-        """Sets the membership filter: records of a node id for which `admits` returns False are refused.
-
-        Existing members stay until `expel` removes them.
-        """
-        self.view.admits = admits
+    def admit_only(self, gate: Gate) -> None:
+        """Sets the membership filter. Existing members stay until `expel` removes them."""
+        self.view.gate = gate
 
     def admits(self, node: int) -> bool:
         """Returns True if the node passes the membership filter that was set with `admit_only`."""
-        return self.view.admits(node)
+        return self.view.gate.admits(node)
 
     def expel(self, node: int, now: float) -> None:
         """Removes a member from this node's view."""
@@ -349,9 +355,12 @@ class Swim:
     def respond_to_ssh_hello(self, body: bytes, sender: int, addr: Addr, now: float) -> bytes:
         """Handles a join request that arrived over SSH, and returns a response with this node's record.
 
-        If the sender was evicted as dead, the response includes a dead notice, which the sender can refute.
+        If the sender was evicted as dead, the response includes a dead notice, which the sender can refute. A sender that
+        isn't admitted gets an empty response.
         """
         self.receive(body, sender, addr, now)
+        if not self.admits(sender):
+            return b""
         parts = [wire.encode(wire.Update(self.view.local.signed))]
         tombstone = self.view.tombstones.get(sender)
         if tombstone is not None and sender not in self.view.members:

@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import Callable, Hashable
 from math import inf
 from struct import Struct as Pack
+from typing import Protocol
 from zlib import crc32
 
 import msgspec
@@ -98,6 +99,23 @@ class Contact(msgspec.Struct):
     """Number of consecutive probes without a direct UDP ack, in which the member responded by another route."""
 
 
+class Gate(Protocol):
+    """Decides which nodes may be members of a pool."""
+
+    def admits(self, node: int) -> bool: ...
+
+    def admits_record(self, record: Record, sender: int | None, addr: Addr | None) -> bool:
+        """Returns True if a node may be a member with this record, which `sender` has sent from `addr`."""
+
+
+class _OpenGate:
+    def admits(self, node: int) -> bool:
+        return True
+
+    def admits_record(self, record: Record, sender: int | None, addr: Addr | None) -> bool:
+        return True
+
+
 class MemberTable:
     """Members, tombstones, counters, timers, broadcasts and effects of the engine.
 
@@ -157,7 +175,7 @@ class MemberTable:
         self.hash = self._record_hash(record)
         """XOR of the hashes of all present records. Pings and acks carry it to detect diverging views."""
         self.delegate: Delegate | None = None
-        self.admits: Callable[[int], bool] = lambda node: True
+        self.gate: Gate = _OpenGate()
         """Returns False for a node whose records are refused."""
         self.is_compatible: Callable[[Record], bool] = lambda record: True
         self.kept_out = BoundedDict[int, tuple[Record, float]](_KEPT_OUT_MAX)
@@ -400,9 +418,6 @@ class MemberTable:
             self.count("wrong_mesh", sender, addr)
             return None
         node = record.id
-        if node != self.id and not self.admits(node):
-            self.count("locked_out", sender, addr)
-            return None
         pinned = self._current_record(node)
         # An id is only a prefix of the key, so a different key could have the same id.
         if pinned is not None and pinned.pub != record.pub:
@@ -413,6 +428,9 @@ class MemberTable:
             # A forwarded record may be from before the node's upgrade.
             if sender == node:
                 self._keep_out(record, addr)
+            return None
+        if node != self.id and not self.gate.admits_record(record, sender, addr):
+            self.count("not_admitted", sender, addr)
             return None
         return record
 

@@ -55,3 +55,11 @@ class AccessState(msgspec.Struct):
     def roster(self) -> dict[str, Grant]:
         """The grants of the keys that aren't revoked."""
         return {key: grant for key, grant in self.grants.items() if key not in self.cuts}
+
+    def verdict(self, subject: str) -> str:
+        """Summarises what the records say about an op id or a key's fingerprint. Empty if they say nothing."""
+        if subject in self.operator_ops:
+            return "valid"
+        grant = self.grants.get(subject)
+        cut = self.cuts.get(subject)
+        return f"{grant and grant.op_id} {cut and cut.upto}" if grant or cut else ""

@@ -21,7 +21,9 @@ from typing import Any, Protocol
 import msgspec
 
 from agent.chain.admin import admin_record
-from agent.chain.admin.admin_fold import AdminFold, checkpoint_key
+from agent.chain.admin.access_set import AccessSet
+from agent.chain.admin.access_state import AccessState
+from agent.chain.admin.admin_fold import AdminFold, checkpoint_key, fits
 from agent.chain.admin.admin_reader import (
     RECORDS_PER_STEP,
     AdminReader,
@@ -33,7 +35,7 @@ from agent.chain.admin.admin_reader import (
 )
 from agent.chain.admin.admin_record import ADMIN, OP, OWN, RESULT, AdminEvent
 from agent.chain.admin.admin_rules import VoidReason
-from agent.chain.admin.admin_state import AdminState, Revocation, Spec
+from agent.chain.admin.admin_state import AdminState, Spec
 from agent.chain.admin.checkpoints import CheckpointStore, StoredCheckpoint
 from agent.chain.admin.size_limit import check_size_limit, size_warning
 from agent.chain.admin.windows import WINDOW
@@ -47,6 +49,7 @@ from agent.process.event_log import wall_ms
 from discovery.error_log import log_and_ignore
 from discovery.errors import Refused, RemoteError
 from discovery.identity import Identity
+from discovery.topic import Topic
 
 logger = logging.getLogger(__name__)
 
@@ -76,27 +79,30 @@ class Committer(Protocol):
 
 
 class AdminChain:
-    """The admin chain of one mesh. `genesis` is the first roster, in lines of `authorized_keys`."""
+    """The admin chain of one mesh. `access()` returns the current access set."""
 
     def __init__(
         self,
         store: FeedStore,
         commits: Committer,
         identity: Identity,
-        mesh: str,
-        genesis: str | list[str],
+        access: Callable[[], AccessSet],
         *,
         now_ms: Callable[[], int] = wall_ms,
         hold: int = HELD_EVENTS_MIN,
         limit_bytes: int = KEEP_BYTES_MAX,
     ) -> None:
+        mesh = access().mesh
+        genesis = self._genesis = access().genesis
+        self._access = access
+        self.record_read: Topic[[StoredRecord]] = Topic()
+        """Published for each record that is about to be folded."""
         self._limit_bytes = limit_bytes
-        self._genesis = genesis
         self._held_min = hold
         self._checkpoint_after = CHECKPOINT_FACTOR * hold
         self.reader = AdminReader(store, mesh)
         self._checkpoints = CheckpointStore(store, checkpoint_key(mesh, genesis))
-        self.fold = self._fold_from(None, {})
+        self.fold = self._fold_from(None, access().state)
         self._mark = ReadMark()
         """Tracks which records have been read into the fold."""
         self._replaced = self.reader.replaced_count()
@@ -187,6 +193,7 @@ class AdminChain:
         return len(records)
 
     def _add_event(self, stored: StoredRecord, event: AdminEvent) -> None:
+        self.record_read.publish(stored)
         self._commits.clock.observe(event.position.stamp, self._now_ms())
         if state_sort_key(stored) is not None and event.defect is None:
             self.fold.add([_without_signed_bytes(event)])
@@ -194,6 +201,7 @@ class AdminChain:
     def _advance(self) -> AdminState:
         if self._replaced != self.reader.replaced_count():
             self.fold.needs_refold = True
+        self.fold.use_access(self._access().state)
         state = self.fold.advance()
         self.fold.trim(self._held_min)
         return state
@@ -209,12 +217,14 @@ class AdminChain:
         started_s = time.monotonic()
         heads = self.reader.heads()
         replaced = self.reader.replaced_count()
-        cuts: dict[str, Revocation] = {}
         while True:
-            saved, mark, sort_keys = await self._find_start(heads, cuts, replaced)
-            fold = self._fold_from(saved, cuts)
+            access = self._access().state
+            saved, mark, sort_keys = await self._find_start(heads, access, replaced)
+            fold = self._fold_from(saved, access)
             count = 0
-            async for _, event in self.reader.in_order(sort_keys, mark):
+            async for stored, event in self.reader.in_order(sort_keys, mark):
+                self.record_read.publish(stored)
+                fold.use_access(self._access().state)
                 self._commits.clock.observe(event.position.stamp, self._now_ms())
                 if event.defect is None:
                     fold.add([_without_signed_bytes(event)])
@@ -222,11 +232,11 @@ class AdminChain:
                 if count % RECORDS_PER_STEP == 0:
                     fold.advance()
                     fold.trim(self._held_min)
-            state = fold.advance()
+            fold.use_access(self._access().state)
+            fold.advance()
             if not fold.needs_refold:
                 break
-            logger.debug("admin chain: replaying again, because a revocation voids earlier records")
-            cuts = state.cuts
+            logger.debug("admin chain: replaying again, because the access set has changed")
 
         logger.debug("admin chain: replayed %d records, from a checkpoint: %s", count, saved is not None)
         if saved is not None:
@@ -253,13 +263,13 @@ class AdminChain:
                     previous_heads = heads
                     heads = self.reader.heads()
 
-    def _fold_from(self, saved: StoredCheckpoint | None, cuts: Mapping[str, Revocation]) -> AdminFold:
+    def _fold_from(self, saved: StoredCheckpoint | None, access: AccessState) -> AdminFold:
         base = None if saved is None else saved.checkpoint
         interval = max(1, self._held_min // 2)
-        return AdminFold(self._genesis, base=base, cuts=cuts, checkpoint_every=interval)
+        return AdminFold(self._genesis, access, base=base, checkpoint_every=interval)
 
     async def _find_start(
-        self, heads: Mapping[bytes, Any], cuts: Mapping[str, Revocation], replaced: int
+        self, heads: Mapping[bytes, Any], access: AccessState, replaced: int
     ) -> tuple[StoredCheckpoint | None, ReadMark, list[SortKey]]:
         """Returns (checkpoint, mark, sort_keys) for a refold.
 
@@ -267,7 +277,7 @@ class AdminChain:
         replay, and the mark is the read progress including those records.
         """
         for saved in self._checkpoints.newest_first():
-            if saved.replaced == replaced and saved.checkpoint.fits(cuts):
+            if saved.replaced == replaced and fits(saved.checkpoint.state, access):
                 mark = saved.read_mark()
                 sort_keys = await self.reader.sort_keys(mark, heads)
                 if not sort_keys or position_of(sort_keys[0]) > saved.checkpoint.end:

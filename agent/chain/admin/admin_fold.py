@@ -4,10 +4,8 @@ Records are applied in the order of their positions. Regardless of clocks, a rec
 node had received. A late record is inserted at its position, and the following records are replayed from a snapshot.
 Replaying is safe, because it only computes the desired state and has no side effects.
 
-A revocation has a cutoff position (a "cut"). All records that the key signed after the cut are void, even if they
-precede the revocation, so the fold replays from before the cut. A cut remains even if it voids the grant of its own
-author: the first cut in the order wins. The state therefore equals that of a single pass with all final cuts known in
-advance, which `verdicts` computes.
+The access set decides who may sign. A change there can be retroactive: a revocation voids all records that the key signed
+after a cutoff position. The fold then replays from the newest snapshot that the change doesn't affect.
 
 Only the newest events are held in memory (see `trim`), and a checkpoint summarises the earlier ones. A record that
 sorts before the checkpoint sets `needs_refold`. The fold then continues without it, and the caller must build a new
@@ -19,14 +17,15 @@ from __future__ import annotations
 import bisect
 import hashlib
 import logging
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from typing import NamedTuple
 
 import msgspec
 
+from agent.chain.admin.access_state import AccessState
 from agent.chain.admin.admin_record import AdminEvent
 from agent.chain.admin.admin_rules import Rules, VoidReason, VoidRecord
-from agent.chain.admin.admin_state import AdminState, FoldState, Revocation, genesis_roster
+from agent.chain.admin.admin_state import AdminState, FoldState, genesis_roster
 from agent.chain.admin.genesis import initial_state, saved_rows
 from agent.chain.hlc import BEGINNING, Position, is_too_far_ahead, stamp_after
 from agent.core.ops.message import VERBS, ulid_bytes
@@ -34,7 +33,7 @@ from discovery.errors import Refused
 
 logger = logging.getLogger(__name__)
 
-FOLD_VERSION = 19
+FOLD_VERSION = 20
 """Version of the fold's rules.
 
 Raise it whenever the same records would give a different state, which invalidates all stored checkpoints.
@@ -53,10 +52,6 @@ class Checkpoint(msgspec.Struct, frozen=True):
     ids: bytes = b""
     """Ids of the valid ops, 16 bytes each, sorted."""
 
-    def fits(self, cuts: Mapping[str, Revocation]) -> bool:
-        """Returns True if the current key revocations (`cuts`) invalidate none of the checkpoint's records."""
-        return _is_unaffected_by_cuts(self.end, self.state, cuts)
-
 
 class _Snapshot(NamedTuple):
     """An in-memory copy of the state before the event at `event_index` was applied."""
@@ -65,34 +60,26 @@ class _Snapshot(NamedTuple):
     end: Position
     state: FoldState
 
-    @property
-    def is_final(self) -> bool:
-        """True if the snapshot's state depends only on the records up to its position.
-
-        Key revocations apply retroactively, so a snapshot may also reflect a revocation from a later record.
-        """
-        return all(cut.set_at <= self.end for cut in self.state.cuts.values())
-
 
 class AdminFold:
     """Incrementally computes the admin state of a mesh whose initial operators are `genesis` (`authorized_keys`
     lines).
 
     Pass each event to `add` once, in any order, and call `advance` to get the state. The fold starts from the
-    checkpoint `base`. `cuts` holds the key revocations that are already known.
+    checkpoint `base`, which must fit `access`.
     """
 
     def __init__(
         self,
         genesis: str | list[str],
+        access: AccessState,
         *,
         base: Checkpoint | None = None,
-        cuts: Mapping[str, Revocation] | None = None,
         checkpoint_every: int = CHECKPOINT_EVERY,
     ) -> None:
         self._genesis = genesis
         self._snapshot_interval = checkpoint_every
-        base = base or Checkpoint(0, BEGINNING, initial_state(genesis))
+        base = base or Checkpoint(0, BEGINNING, _first_state(genesis))
         self._trimmed_count = base.count
         """Number of records that are part of the state but no longer in memory."""
         self._ids = _OpIds(base.ids)
@@ -104,9 +91,9 @@ class AdminFold:
         """Events that the next `advance` will insert."""
         self._folded_count = 0
         """Number of entries of `_events` that have been applied to the state."""
-        self._rules = Rules()
+        self._rules = Rules(access)
+        self._roster = access.roster
         self._state = base.state.copy()
-        self._state.cuts |= cuts or {}
         self._ops: dict[str, int] = {}
         """Ids of the valid ops among the held events, with the index of the event."""
         self.needs_refold = False
@@ -121,6 +108,24 @@ class AdminFold:
     def add(self, events: Iterable[AdminEvent]) -> None:
         """Queues events for the next `advance`. Each event may be added only once."""
         self._waiting += events
+
+    @property
+    def access(self) -> AccessState:
+        return self._rules.access
+
+    def use_access(self, access: AccessState) -> None:
+        """Switches to a new state of the access set. The next `advance` replays the records that this affects."""
+        if access is self.access:
+            return
+        self._rules.access = access
+        self._roster = access.roster
+        if fits(self._state, access):
+            return
+        snapshot_index = self._snapshot_before(self._folded_count)
+        if snapshot_index is None:
+            self.needs_refold = True
+        else:
+            self._rewind(snapshot_index)
 
     def advance(self) -> AdminState:
         """Applies the events that `add` has queued, in their sort order, and returns the resulting state."""
@@ -145,8 +150,8 @@ class AdminFold:
         state = self._state
         return AdminState(
             dict(state.nodes),
-            dict(state.roster),
-            dict(state.cuts),
+            self._roster,
+            self.access.cuts,
             state.spec,
             dict(state.unseen),
             dict(state.acks),
@@ -158,8 +163,8 @@ class AdminFold:
             state.contacts,
             state.contacts_since_ms,
             state.forgotten_meshes,
-            state.lock_out,
-            state.stolen,
+            self.access.members,
+            self.access.removed,
         )
 
     @property
@@ -177,7 +182,10 @@ class AdminFold:
 
     def last_position(self, fingerprint: str) -> Position | None:
         """Returns the position of the newest valid record that a key signed, for use as a revocation's cutoff."""
-        return self._state.last.get(fingerprint)
+        positions = [self._state.last.get(fingerprint)]
+        if fingerprint in self.access.last_ms:
+            positions.append(Position(self.access.last_ms[fingerprint], 0, 0, 0))
+        return max(filter(None, positions), default=None)
 
     def refusal(self, event: AdminEvent, now_ms: int) -> Refused | None:
         """Returns the error that would void the event if it were committed now, or None. Doesn't change the state."""
@@ -194,7 +202,7 @@ class AdminFold:
 
     def authority_check(self) -> AuthorityCheck:
         """Returns a validator for replaying the chain from its start, with the current revocations."""
-        return AuthorityCheck(self._genesis, self._state.cuts)
+        return AuthorityCheck(self._genesis, self.access)
 
     def verdicts(self) -> list[tuple[AdminEvent, VoidReason | None]]:
         """Returns every event in order with the reason why it is void, or None.
@@ -210,7 +218,7 @@ class AdminFold:
         """Frees memory by dropping old events that a state snapshot already includes. At least `keep` events stay."""
         snapshot_index = 0
         for index, snapshot in enumerate(self._snapshots):
-            if snapshot.event_index <= self._folded_count - keep and self._is_valid(snapshot):
+            if snapshot.event_index <= self._folded_count - keep and fits(snapshot.state, self.access):
                 snapshot_index = index
         if self.needs_refold or snapshot_index == 0:
             return
@@ -229,10 +237,10 @@ class AdminFold:
     def checkpoint(self) -> Checkpoint | None:
         """Returns a checkpoint of the state just before the oldest event that is still in memory.
 
-        Returns None if that state must be rebuilt, or depends on a key revocation from a later record.
+        Returns None if that state must be rebuilt.
         """
         snapshot = self._snapshots[0]
-        if self.needs_refold or not snapshot.is_final:
+        if self.needs_refold:
             return None
         return Checkpoint(self._trimmed_count, snapshot.end, snapshot.state.copy(), self._ids.packed())
 
@@ -252,12 +260,9 @@ class AdminFold:
         """Returns the index of the newest usable snapshot before the event at `index`, or None if there is none."""
         for snapshot_index in range(len(self._snapshots) - 1, -1, -1):
             snapshot = self._snapshots[snapshot_index]
-            if snapshot.event_index <= index and snapshot.is_final and self._is_valid(snapshot):
+            if snapshot.event_index <= index and fits(snapshot.state, self.access):
                 return snapshot_index
         return None
-
-    def _is_valid(self, snapshot: _Snapshot) -> bool:
-        return _is_unaffected_by_cuts(snapshot.end, snapshot.state, self._state.cuts)
 
     def _rewind(self, snapshot_index: int) -> None:
         """Restores the state of a snapshot, so that the events after it are applied again."""
@@ -276,8 +281,6 @@ class AdminFold:
 
             event = self._events[index]
             previous_position = self._events[index - 1].position if index else self._snapshots[0].end
-            old_cuts = self._state.cuts
-            last_positions = dict(self._state.last) if _is_revocation(event) else {}
             self._folded_count += 1
             try:
                 _check_order_stamp(event, previous_position)
@@ -292,42 +295,22 @@ class AdminFold:
                 continue
             if event.op is not None:
                 self._ops[event.op.op_id] = index
-            # The rules replace this dict whenever a revocation changes it.
-            if self._state.cuts is not old_cuts:
-                self._refold_for_cut(old_cuts, last_positions)
-
-    def _refold_for_cut(
-        self, old_cuts: Mapping[str, Revocation], last_positions: Mapping[str, Position]
-    ) -> None:
-        """Rolls the state back for a replay, if a new key revocation invalidates records that were already applied."""
-        cuts = self._state.cuts
-        new_cut = next(cut for key, cut in cuts.items() if old_cuts.get(key) != cut)
-        last_applied = last_positions.get(new_cut.fingerprint)
-        if last_applied is None or last_applied <= new_cut.upto:
-            return
-        for snapshot_index in range(len(self._snapshots) - 1, -1, -1):
-            if self._is_valid(self._snapshots[snapshot_index]):
-                self._rewind(snapshot_index)
-                self._state.cuts = dict(cuts)
-                return
-        self.needs_refold = True
 
 
 class AuthorityCheck:
-    """Replays the admin chain from its start, to determine which records are valid.
+    """Replays the admin chain from its start, to determine which records are valid."""
 
-    One pass is enough, because the key revocations (`cuts`), which invalidate records retroactively, are passed in.
-    """
-
-    def __init__(self, genesis: str | list[str], cuts: Mapping[str, Revocation]) -> None:
-        self.cuts = dict(cuts)
+    def __init__(self, genesis: str | list[str], access: AccessState) -> None:
         self.end = BEGINNING
-        self.state = initial_state(genesis)
-        self.state.cuts |= cuts
-        self._rules = Rules()
+        self.state = _first_state(genesis)
+        self._rules = Rules(access)
         self._ids = _OpIds(b"")
         self._last = BEGINNING
         """Position of the last record that has no defect."""
+
+    def use_access(self, access: AccessState) -> None:
+        """Switches to a state of the access set that fits the records so far."""
+        self._rules.access = access
 
     def void_reason(self, event: AdminEvent) -> VoidReason | None:
         """Applies the next event, and returns the reason why it is void, or None if it is valid."""
@@ -401,16 +384,16 @@ def _check_order_stamp(event: AdminEvent, previous: Position) -> None:
         raise VoidRecord("out_of_place", "the command before it is missing")
 
 
-def _is_unaffected_by_cuts(end: Position, state: FoldState, cuts: Mapping[str, Revocation]) -> bool:
-    """Returns True if `state`, computed from the records up to `end`, is still valid given the revocations.
+def fits(state: FoldState, access: AccessState) -> bool:
+    """Returns True if folding the same records with `access` would give the same state."""
+    has_void_record = any(
+        key in state.last and cut.voids(state.last[key]) for key, cut in access.cuts.items()
+    )
+    return not has_void_record and all(access.verdict(each) == old for each, old in state.assumed.items())
 
-    A key revocation in `cuts` invalidates the state if the state lacks it, and it takes effect before `end`.
-    """
-    return all(end <= cut.upto for key, cut in cuts.items() if state.cuts.get(key) != cut)
 
-
-def _is_revocation(event: AdminEvent) -> bool:
-    return event.op is not None and event.op.verb == "revoke_operator"
+def _first_state(genesis: str | list[str]) -> FoldState:
+    return FoldState(roster=initial_state(genesis).roster)
 
 
 def _order_key(event: AdminEvent) -> tuple[Position, bytes]:

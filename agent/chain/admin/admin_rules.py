@@ -1,16 +1,18 @@
 """Decides whether a record of the admin chain is valid, and applies valid records to the state. Pure.
 
-Validity depends on the preceding records and on the revocations ("cuts"): all records that a revoked key signed after
-its cutoff are void. The exception is the revocation itself.
+Validity depends on the preceding records and on the access set. All records that a revoked key signed after its cutoff
+are void, except the revocation itself. Grants and revocations are valid only if the access set has accepted them.
 """
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable, Container, Mapping
 from typing import Any, Literal, NamedTuple, TypeVar
 
 import msgspec
 
+from agent.chain.admin.access_state import AccessState
 from agent.chain.admin.admin_record import ONE_TIME_VERBS, OWN, RESULT, AdminEvent
 from agent.chain.admin.admin_state import (
     SAME_TIME_MS,
@@ -21,9 +23,7 @@ from agent.chain.admin.admin_state import (
     FoldState,
     Grant,
     Job,
-    LockOut,
     Planned,
-    Revocation,
     Silence,
     Spec,
     parse_grant,
@@ -33,7 +33,7 @@ from agent.chain.admin.secrets import Contact, Secret, limit_problem
 from agent.chain.admin.windows import WINDOW, WindowRecord, window_id
 from agent.chain.hlc import FUTURE_MAX_MS, Position
 from agent.chain.verify import FORK_GAP
-from agent.core.ops.access_args import FinishLockOutArgs, LockOutArgs
+from agent.core.ops.access_args import FinishLockOutArgs, LockOutArgs, Remove
 from agent.core.ops.job_args import JobArgs, JobRef
 from agent.core.ops.message import VERBS, Op, Verb, role_suffices, signed_ms
 from agent.core.ops.op_args import Ack, ApplySpec, Forget, ForgetMesh, Revoke, Service
@@ -64,7 +64,7 @@ SPECS_MAX = 1_000
 JOBS_MAX = 50
 """Number of recent jobs that the state retains."""
 EVERY_INCARNATION = 2**62
-"""The highest incarnation. A stolen node stays forgotten, however often it restarts."""
+"""The highest incarnation. A removed node stays forgotten, however often it restarts."""
 
 
 class VoidRecord(Refused):
@@ -84,11 +84,12 @@ class VoidReason(NamedTuple):
 class Rules:
     """Authorizes the records of the admin chain, and applies them to the state."""
 
-    def __init__(self) -> None:
+    def __init__(self, access: AccessState) -> None:
+        self.access = access
         self._lines: dict[str, Line] = {}
 
     def fold(self, state: FoldState, event: AdminEvent, applied_ids: Container[str]) -> None:
-        """Applies a record to the state, or raises VoidRecord without changing anything.
+        """Applies a record to the state, or raises VoidRecord and changes only `assumed`.
 
         `applied_ids` contains the ids of the earlier valid ops.
         """
@@ -101,8 +102,8 @@ class Rules:
             assert event.op is not None
             self._authorize(state, event, event.op, applied_ids)
             self._apply_op(state, event, event.op, applied_ids)
-            for key in event.keys:
-                state.last[key] = position
+            if not isinstance(event.op.args, Revoke):
+                state.last.update(dict.fromkeys(event.keys, position))
 
     def _authorize(self, state: FoldState, event: AdminEvent, op: Op, applied_ids: Container[str]) -> None:
         """Raises VoidRecord if the op is a replay or outside its validity period, or its key is revoked or lacks the
@@ -110,17 +111,28 @@ class Rules:
         """
         message = op.message
         position = event.position
-        for key in event.keys:
-            cut = state.cuts.get(key)
-            if cut is not None and cut.voids(position) and not _is_revocation_of(cut, event):
-                raise VoidRecord("revoked", f"the key was revoked by {cut.by}")
+        is_operator_op = isinstance(op.args, GrantLine | Revoke)
+        if not (is_operator_op and self._consult(state, op.op_id)):
+            for key in event.keys:
+                cut = self.access.cuts.get(key)
+                if cut is not None and cut.voids(position):
+                    self._consult(state, key)
+                    raise VoidRecord("revoked", f"the key was revoked by {cut.by}")
         if message.op_id in applied_ids:
             raise VoidRecord("op_id_reused", "an earlier command has the same id")
         if event.dated_ms > message.expires_at_ms + FUTURE_MAX_MS:
             raise VoidRecord("expired", "committed after it had expired")
         if message.issued_at_ms > event.dated_ms + FUTURE_MAX_MS:
             raise VoidRecord("not_yet", "committed before it was issued")
-        self._check_role(state, event, op)
+        if not is_operator_op:
+            self._check_role(state, event, op)
+        elif op.op_id not in self.access.operator_ops:
+            raise VoidRecord("not_accepted", "its signer was no admin when it reached this node")
+
+    def _consult(self, state: FoldState, subject: str) -> str:
+        """Returns the access set's verdict on an op id or a key, and notes that the state depends on it."""
+        state.assumed[subject] = self.access.verdict(subject)
+        return state.assumed[subject]
 
     def _check_role(self, state: FoldState, event: AdminEvent, op: Op) -> None:
         """Raises VoidRecord unless the op's signer is an operator of the mesh with a sufficient role.
@@ -129,16 +141,31 @@ class Rules:
         further keys.
         """
         is_committed_by_target = not op.mesh_wide and op.message.target == id_text(event.position.node)
+        if is_committed_by_target:
+            return
+        with contextlib.suppress(VoidRecord):
+            return self._require_role(state.roster, event, op)
+        # The access set can have a grant that the chain has lost.
+        roster = dict(state.roster)
+        for key in event.keys:
+            self._consult(state, key)
+            grant = self.access.grants.get(key)
+            if (
+                grant is not None
+                and (grant.at_ms or 0) <= event.dated_ms
+                and grant.op_id not in state.assumed
+            ):
+                roster[key] = grant
+        self._require_role(roster, event, op)
+
+    def _require_role(self, roster: Mapping[str, Grant], event: AdminEvent, op: Op) -> None:
+        lines = [self._line(roster[key]) for key in event.keys if key in roster]
         try:
-            lines = [self._line(grant) for grant in state.roster.values()]
             operator = match_operator(lines, event.signer or b"", LoginSource.ALREADY_CHECKED, event.dated_ms)
             operator.check_presence(event.flags)
         except Refused as error:
-            if is_committed_by_target:
-                # By committing the op, the target confirms that its local operators file accepts the key.
-                return
             raise VoidRecord(error.code, error.sentence) from None
-        if not role_suffices(operator.role, op.role) and not is_committed_by_target:
+        if not role_suffices(operator.role, op.role):
             raise VoidRecord(
                 "role", f"{op.verb} needs role {op.role}, {operator.comment} has {operator.role}"
             )
@@ -154,9 +181,10 @@ class Rules:
 
         match args:
             case GrantLine():
-                self._grant(state, event, args, by)
-            case Revoke():
-                self._revoke(state, event, args, by)
+                grant, _ = parse_grant(args.line)
+                state.roster[grant.fingerprint] = grant
+            case Revoke() | FinishLockOutArgs():
+                pass
             case ApplySpec():
                 spec = Spec(
                     op_id,
@@ -174,15 +202,9 @@ class Rules:
                 _update_stopped_services(state, event, op, args.plain, by)
             case Forget():
                 _forget_node(state, args.node, Ended(at_ms, args.incarnation), by)
-            case LockOutArgs():
-                state.lock_out = LockOut(op_id, frozenset(args.hosts))
-                state.stolen |= frozenset(args.stolen)
-                for node in args.stolen:
+            case Remove(nodes=nodes) | LockOutArgs(stolen=nodes):
+                for node in nodes:
                     _forget_node(state, node, Ended(at_ms, EVERY_INCARNATION), by)
-            case FinishLockOutArgs():
-                if state.lock_out is None or state.lock_out.op_id != args.lock_out:
-                    raise VoidRecord("superseded", "another lock-out was started in the meantime")
-                state.lock_out = msgspec.structs.replace(state.lock_out, generation=args.generation)
             case ForgetMesh():
                 _forget_mesh(state, args.name, event.position)
             case Ack():
@@ -211,66 +233,11 @@ class Rules:
                 options = {"deadline_ms": op.deadline_ms, "reason": op.reason, "for_ms": op.for_ms}
                 _change_desired(state, event, target, op.verb, options, by, op_id)
 
-    def _grant(self, state: FoldState, event: AdminEvent, args: GrantLine, by: str) -> None:
-        try:
-            grant, _ = parse_grant(args.line, by=by, at_ms=event.dated_ms, op_id=event.op_id)
-        except LocalError as error:
-            raise VoidRecord("bad_line", str(error)) from None
-        cut = state.cuts.get(grant.fingerprint)
-        if cut is not None and cut.at < event.position:
-            raise VoidRecord("revoked_key", "that key was revoked; a new one is needed")
-
-        earlier = state.roster.get(grant.fingerprint)
-        granters = set(event.keys)
-        if earlier:
-            granters.update(earlier.granted_by)
-        granters.discard(grant.fingerprint)
-        grant = msgspec.structs.replace(grant, granted_by=tuple(sorted(granters)))
-        roster = {**state.roster, grant.fingerprint: grant}
-        if not _has_admin(roster):
-            raise VoidRecord("last_admin", "no operator with the role admin would be left")
-        state.roster = roster
-
-    def _revoke(self, state: FoldState, event: AdminEvent, args: Revoke, by: str) -> None:
-        key = args.fingerprint
-        position = event.position
-        upto = position
-        if args.last is not None:
-            wall_ms, counter, node, number = args.last
-            upto = min(position, Position(wall_ms, counter, int(node, 16), number))
-
-        revoked_grant = state.roster.get(key)
-        roster = {name: grant for name, grant in state.roster.items() if name != key}
-        if not _has_admin(roster):
-            raise VoidRecord("last_admin", "no operator with the role admin would be left")
-        state.roster = roster
-
-        earlier_cut = state.cuts.get(key)
-        if earlier_cut is None:
-            state.cuts = {
-                **state.cuts,
-                key: Revocation(key, upto, by, event.op_id, position, position, revoked_grant),
-            }
-        elif upto < earlier_cut.upto:
-            # Revoking a key again can only move its cutoff further back.
-            state.cuts = {**state.cuts, key: msgspec.structs.replace(earlier_cut, upto=upto, set_at=position)}
-
     def _line(self, grant: Grant) -> Line:
         line = self._lines.get(grant.line)
         if line is None:
             line = self._lines[grant.line] = parse_grant(grant.line)[1]
         return line
-
-
-def _is_revocation_of(cut: Revocation, event: AdminEvent) -> bool:
-    """Returns True if the event is the op that created the revocation `cut`.
-
-    A revocation from the genesis has no position, so it is matched by key and op id.
-    """
-    if event.position == cut.set_at:
-        return True
-    args = event.op.args if event.op else None
-    return isinstance(args, Revoke) and (args.fingerprint, event.op_id) == (cut.fingerprint, cut.op_id)
 
 
 def _update_stopped_services(state: FoldState, event: AdminEvent, op: Op, service: str, by: str) -> None:
@@ -558,7 +525,3 @@ def check_verbs(verbs: Mapping[str, Verb]) -> None:
 
 
 check_verbs(VERBS)
-
-
-def _has_admin(roster: dict[str, Grant]) -> bool:
-    return any(grant.role == "admin" for grant in roster.values())

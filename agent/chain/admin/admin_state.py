@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import Any, Literal
 
 import msgspec
 
+from agent.chain.admin.membership import Membership
 from agent.chain.admin.orders import Order
 from agent.chain.admin.secrets import Contact, Secret
-from agent.chain.hlc import BEGINNING, Position
+from agent.chain.hlc import Position
 from agent.core.ops.exec_args import Confirm
 from agent.core.ops.job_args import JobArgs, Window
 from agent.core.ops.operator_lines import Line, parse_operators
@@ -44,8 +46,6 @@ class Revocation(msgspec.Struct, frozen=True):
     op_id: str | None
     at: Position
     """Position of the revocation."""
-    set_at: Position = BEGINNING
-    """Position of the revocation that set `upto`."""
     held: Grant | None = None
     """The grant that the key had before it was revoked."""
 
@@ -196,20 +196,11 @@ class Job(msgspec.Struct, frozen=True):
         return self.window.missed if self.window else None
 
 
-class LockOut(msgspec.Struct, frozen=True):
-    """The latest replacement of the mesh key to exclude stolen machines. See `agent.mesh.access.lock_out`."""
-
-    op_id: str
-    hosts: frozenset[str]
-    """Ids of the hosts that get the new mesh key."""
-    generation: int | None = None
-    """Generation of the new mesh key; None until the key is replaced."""
-
-
 class AdminState(msgspec.Struct, frozen=True):
     """An immutable snapshot of the state that the admin chain defines.
 
-    `nodes` is keyed by node id. `roster` (the operators) and `cuts` (the revocations) are keyed by key fingerprint.
+    `nodes` and `members` are keyed by node id. `roster` (the operators) and `cuts` (the revocations) are keyed by key
+    fingerprint. They come from the access set, as do `members` and `removed`.
     """
 
     nodes: dict[str, Desired] = {}
@@ -234,22 +225,17 @@ class AdminState(msgspec.Struct, frozen=True):
     """Time since which the mesh has had a contact that receives notifications, or None if it has none."""
     forgotten_meshes: dict[str, int] = {}
     """Serial number of the last `forget_mesh` for each mesh name. A later op has a higher number."""
-    lock_out: LockOut | None = None
-    stolen: frozenset[str] = frozenset()
+    members: dict[str, Membership] = {}
+    removed: Collection[str] = ()
     """Ids of the nodes that are never admitted again."""
 
     @property
     def has_removal(self) -> bool:
-        """True if operators have locked out or forgotten a node, or revoked a key. `qd undeploy` forgets its host."""
-        ends = (node.ended for node in self.nodes.values())
-        has_forgotten = any(ended is not None and ended.incarnation is not None for ended in ends)
-        return has_forgotten or self.lock_out is not None or bool(self.cuts)
+        """True if operators have removed a node or revoked a key."""
+        return bool(self.removed or self.cuts)
 
     def is_locked_out(self, node: str) -> bool:
-        """Returns True if a node was reported stolen, or won't get the new mesh key of a lock-out in progress."""
-        lock_out = self.lock_out
-        is_left_out = lock_out is not None and lock_out.generation is None and node not in lock_out.hosts
-        return is_left_out or node in self.stolen
+        return node in self.removed
 
     def desired(self, node: str) -> Desired:
         """Returns the desired state of a node. Without any op it is the default."""
@@ -264,7 +250,9 @@ class FoldState(msgspec.Struct):
 
     nodes: dict[str, Desired] = {}
     roster: dict[str, Grant] = {}
-    cuts: dict[str, Revocation] = {}
+    """The roles at this position of the chain, which later grants and revocations don't change."""
+    assumed: dict[str, str] = {}
+    """The answers of `AccessState.verdict` on which this state depends, by op id or fingerprint."""
     spec: Spec | None = None
     last: dict[str, Position] = {}
     """Position of each key's newest valid record."""
@@ -278,14 +266,12 @@ class FoldState(msgspec.Struct):
     contacts: dict[str, Contact] = {}
     contacts_since_ms: int | None = None
     forgotten_meshes: dict[str, int] = {}
-    lock_out: LockOut | None = None
-    stolen: frozenset[str] = frozenset()
 
     def copy(self) -> FoldState:
         return FoldState(
             dict(self.nodes),
             dict(self.roster),
-            dict(self.cuts),
+            dict(self.assumed),
             self.spec,
             dict(self.last),
             dict(self.unseen),
@@ -298,8 +284,6 @@ class FoldState(msgspec.Struct):
             self.contacts,
             self.contacts_since_ms,
             self.forgotten_meshes,
-            self.lock_out,
-            self.stolen,
         )
 
 

@@ -18,6 +18,7 @@ from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 import msgspec
 
 from agent.chain.admin.admin_chain import AdminChain
+from agent.chain.admin.admin_fold import fits
 from agent.chain.admin.admin_reader import RECORDS_PER_STEP, ReadMark, SortKey, position_of, sort_key
 from agent.chain.admin.admin_record import ADMIN, RESULT
 from agent.chain.admin.audit_rows import (
@@ -242,8 +243,9 @@ class AuditReader:
         """Returns True after a revocation or a fork, or if a new record sorts before an indexed record."""
         fold = self._admin.fold
         check = self._authority_check
-        if check.cuts != fold.state.cuts or self._replaced != self._admin.reader.replaced_count():
+        if not fits(check.state, fold.access) or self._replaced != self._admin.reader.replaced_count():
             return True
+        check.use_access(fold.access)
         return bool(sort_keys) and position_of(sort_keys[0]) <= check.end
 
     async def _index_journals(self) -> None:

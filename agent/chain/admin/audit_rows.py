@@ -155,7 +155,6 @@ def operator_rows(state: AdminState, last_of: Mapping[str, Position | None]) -> 
             "granted_by": list(grant.granted_by),
         }
         for grant in sorted(state.roster.values(), key=lambda grant: (grant.comment, grant.fingerprint))
-        if grant.fingerprint not in state.cuts  # a rebuilt mesh has cuts for keys of its genesis
     ]
     for cut in sorted(state.cuts.values(), key=lambda cut: cut.at):
         revocation = {

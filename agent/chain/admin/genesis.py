@@ -16,8 +16,8 @@ from collections.abc import Callable
 
 import msgspec
 
-from agent.chain.admin.admin_state import FoldState, Grant, Revocation, genesis_roster, parse_grant
-from agent.chain.hlc import BEGINNING, NUMBER_MAX, Position
+from agent.chain.admin.admin_state import AdminState, Grant, Revocation, genesis_roster, parse_grant
+from agent.chain.hlc import NUMBER_MAX, Position
 from discovery.errors import LocalError
 
 REVOKED = "#qd-revoked "
@@ -40,9 +40,9 @@ class SavedRevocation(msgspec.Struct, frozen=True):
     """The grant that the key had."""
 
 
-def initial_state(genesis: str | list[str]) -> FoldState:
-    """Returns the state before the first record of the admin chain. Raises LocalError for an invalid line."""
-    state = FoldState(roster=genesis_roster(genesis))
+def initial_state(genesis: str | list[str]) -> AdminState:
+    """Returns the operators and revocations before the first record. Raises LocalError for an invalid line."""
+    state = AdminState(roster=genesis_roster(genesis))
     for row in saved_rows(genesis):
         if row.startswith(ADMIN):
             grant, _ = parse_grant(row.removeprefix(ADMIN))
@@ -103,6 +103,4 @@ def _parse_cut(text: str) -> Revocation:
         raise LocalError(f"a line that begins with {REVOKED.strip()} is damaged: {error}") from error
     # The place of the revocation in the chain is unknown here. It must not void the key's earlier grant, on which the
     # key's valid records depend.
-    return Revocation(
-        saved.fingerprint, saved.upto, saved.by, saved.op_id, _AFTER_ALL_RECORDS, BEGINNING, saved.held
-    )
+    return Revocation(saved.fingerprint, saved.upto, saved.by, saved.op_id, _AFTER_ALL_RECORDS, saved.held)

@@ -93,6 +93,8 @@ class Journal(JournalLog):
 
     disk_reserve: DiskReserve | None = None
     """Reserved disk space, which lets the node record ops that free space when the disk is full."""
+    previous_start_ms = 0
+    """Start time of the node's previous process, or 0. `next_start_ms` sets it."""
 
     # -- facts: small values that outlive the process
 
@@ -168,7 +170,8 @@ class Journal(JournalLog):
         Other nodes drop packets from a process that started before the newest one they have seen. The next durable
         write stores the time.
         """
-        start_ms = max(wall_ms, int(self.get(START_MS, 0)) + 1)
+        self.previous_start_ms = int(self.get(START_MS, 0))
+        start_ms = max(wall_ms, self.previous_start_ms + 1)
         self.set(START_MS, start_ms)
         return start_ms
 

@@ -18,6 +18,8 @@ class AccessRequest(msgspec.Struct, frozen=True):
     known: list[RecordId]
     """Ids of the records that the caller doesn't need."""
     records: WireRecords = []
+    refused: list[RecordId] = []
+    """Those of the `known` records that the caller doesn't store."""
 
 
 class AccessResponse(msgspec.Struct, frozen=True):

@@ -70,13 +70,6 @@ class KeysResponse(TypedDict):
     """Names of the dead members."""
 
 
-class LockOutStatus(msgspec.Struct, frozen=True):
-    op_id: str | None
-    """Op id of the lock-out that currently restricts which members the node accepts, or None."""
-    generation: int
-    """Generation of the node's key ring."""
-
-
 class KeptOutNode(msgspec.Struct, frozen=True):
     id: int
     name: Annotated[str, Meta(max_length=128)]
@@ -112,8 +105,6 @@ JOIN = Method("join", Empty, JoinBundle)
 """Redeems the invitation with which the caller logged in."""
 KEYS = Method("keys", Empty, KeysResponse)
 """Returns the progress of the key rotation, as this node knows it."""
-OWN_LOCK_OUT = Method("own_lock_out", Empty, LockOutStatus)
-"""Confirms to another member that this node enforces a lock-out."""
 OWN_KEPT_OUT = Method("own_kept_out", Empty, KeptOutNodes)
 """Returns the agents that have recently contacted this node, but are too old to be members."""
 PROVE_MESH_KEY = Method("prove_mesh_key", Empty, MeshKeyProof)

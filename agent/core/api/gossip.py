@@ -13,7 +13,7 @@ class GossipMessage(TypedDict):
     """Encoded by `discovery.wire`."""
 
 
-NoteName = Literal["ring", "chains", "data", "hosts", "meshes", "clock"]
+NoteName = Literal["access", "ring", "chains", "data", "hosts", "meshes", "clock"]
 
 
 class PushPullRequest(GossipMessage, total=False):
@@ -23,6 +23,7 @@ class PushPullRequest(GossipMessage, total=False):
     can't stop the exchange of the member tables.
     """
 
+    access: object
     ring: object
     chains: object
     data: object

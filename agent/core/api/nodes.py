@@ -28,6 +28,8 @@ class Hello(AgentIdentity):
     wall_ms: int
     key: NotRequired[str]
     """Fingerprint of the caller's key."""
+    access: NotRequired[bytes]
+    """Digest of the agent's access set."""
 
 
 HELLO = Method("hello", Empty, Hello)

@@ -46,8 +46,9 @@ async def exchange_access(
     outgoing: list[AccessRecord] = []
     problem = None
     for _ in range(CALLS_MAX):
-        known = [*store.access.ids.union(fetched)]
-        response = await call(AccessRequest(known, to_wire_records(outgoing)))
+        ids = store.access.ids
+        request = AccessRequest([*ids.union(fetched)], to_wire_records(outgoing), [*fetched.keys() - ids])
+        response = await call(request)
         problem = problem or response.problem
         records = [AccessRecord(*fields) for fields in response.records]
         incoming = {record.id: record for record in records if record.id not in fetched}

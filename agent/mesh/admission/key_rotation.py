@@ -9,7 +9,7 @@ that receives a packet encrypted with the next key switches immediately, since t
 members have that key.
 
 A member that missed both steps gets responses encrypted with its old key (`Opener.key_for`), and receives the new ring
-as soon as there is a connection. Once the old key has retired, that member needs a new invitation.
+as soon as there is a connection. Once the old key has retired, that member fetches the ring itself; see `ssh_join`.
 
 After a removal, a host of another version is sent no key. No rotation starts while such a host runs, because the end of
 the old key would cut that host off.
@@ -20,7 +20,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
 
 from agent.chain.admin.admin_state import AdminState
@@ -35,8 +36,8 @@ from agent.mesh.admission.keyring import (
     StoredRing,
     advance_keys,
     pack_ring,
-    start_lock_out,
     start_rotation,
+    start_urgent_rotation,
     switch_ring,
     unpack_ring,
 )
@@ -102,6 +103,8 @@ class KeyRotation:
         me: int,
         identity: Callable[[], Identity],
         members: Callable[[], Mapping[int, Member]],
+        is_member: Callable[[int], bool],
+        may_get_keys: Callable[[int], bool],
         call: Call[Member],
         emit: Callable[..., Any],
     ) -> None:
@@ -109,12 +112,12 @@ class KeyRotation:
         self._own_id = me
         self._identity = identity
         self._members = members
+        self._is_member = is_member
+        self._may_get_keys = may_get_keys
         self._call = call
         self._emit = emit
         self.replaced: Topic[[]] = Topic()
         """Published when this node, having missed a rotation, gets a ring that shares no key with its previous ring."""
-        self.expired: Topic[[]] = Topic()
-        """Published when this node stops accepting a key."""
         self._ring = keys.ring
         self._pool: SealedPool | None = None
         self._member_rings: dict[int, RingOrder] = {}
@@ -149,15 +152,6 @@ class KeyRotation:
         """Returns all keys that can decrypt packets, starting with the key that is used for encryption."""
         return self._ring.secrets()
 
-    def has_retired_keys_before(self, generation: int) -> bool:
-        """Returns True if the key rotation that produced version `generation` of the key ring is over.
-
-        It is over once the keys that it replaced have expired, or a later rotation has begun.
-        """
-        ring = self._ring
-        # A later rotation shortens the older keys' time, and is sent only to members.
-        return ring.generation > generation or (ring.generation == generation and not ring.old)
-
     def bind(self, pool: SealedPool) -> None:
         """Installs the current keys in the gossip pool, and keeps the pool updated from now on."""
         self._pool = pool
@@ -187,7 +181,7 @@ class KeyRotation:
         """Starts using a key ring on this node, without writing it to disk."""
         now = boottime_s()
         remaining = zip(keys.ring.old, keys.remaining_ms(wall_ms()), strict=True)
-        expired_keys = set(self._ring.secrets()) - set(keys.ring.secrets())
+        shares_a_key = not set(keys.ring.secrets()).isdisjoint(self._ring.secrets())
         self._ring = keys.ring
         self._adopted_at = now
         logger.debug("using key generation %s, with %s old keys", keys.ring.generation, len(keys.ring.old))
@@ -198,8 +192,8 @@ class KeyRotation:
             self._pool.rotate(self.keyring())
         self._timer_event.set()
         self._driver_event.set()
-        if expired_keys:
-            self.expired.publish()
+        if not shares_a_key:
+            self.replaced.publish()
 
     # --- hosts of another version
 
@@ -208,7 +202,7 @@ class KeyRotation:
 
     def hosts_without_new_keys(self) -> list[str]:
         """Returns the names of the running hosts that may not get a new key or secret until they are upgraded."""
-        return [member.record.name for member in self._present_members() if not self._may_get_keys(member)]
+        return [member.record.name for member in self._present_members() if self._is_excluded(member)]
 
     def require_all_may_get_keys(self) -> None:
         """Raises Refused `old_build` if a running host may not get a new key."""
@@ -216,8 +210,8 @@ class KeyRotation:
         if excluded:
             raise Refused("old_build", versions.secrets_withheld(*excluded))
 
-    def _may_get_keys(self, member: Member) -> bool:
-        return versions.may_get_new_secrets(member.record, after_removal=self._has_removal)
+    def _is_excluded(self, member: Member) -> bool:
+        return not versions.may_get_new_secrets(member.record, after_removal=self._has_removal)
 
     # --- rotation
 
@@ -235,18 +229,11 @@ class KeyRotation:
         self._require_identity()
         self._check_file(force=True)
         async with self._writing:
-            ring = start_rotation(self._ring, os.urandom(KEY_BYTES), retire_ms)
-            return await self._start(ring, by, op_id)
-
-    async def rotate_for_lock_out(self, generation: int, by: str, op_id: str) -> str:
-        """Starts replacing the mesh key, as the last step of locking out a stolen machine.
-
-        `generation` is the key ring's version number after the replacement. Returns a status message for the operator.
-        Raises Refused if a running host may not get the key, the key can't be stored, or the key file has a newer ring.
-        """
-        self._require_identity()
-        async with self._writing:
-            ring = start_lock_out(self._ring, os.urandom(KEY_BYTES), generation)
+            new_key = os.urandom(KEY_BYTES)
+            if retire_ms == RETIRE_MIN_MS:
+                ring = start_urgent_rotation(self._ring, new_key)
+            else:
+                ring = start_rotation(self._ring, new_key, retire_ms)
             return await self._start(ring, by, op_id)
 
     async def _start(self, ring: Ring, by: str | None, op_id: str | None) -> str:
@@ -365,11 +352,8 @@ class KeyRotation:
             self._emit("keys.problem", reason=str(error))
             return
         if keys.ring.order > self._ring.order:
-            shares_a_key = not set(keys.ring.secrets()).isdisjoint(self._ring.secrets())
             self._adopt(keys)
             self._emit_stage(_stage(keys.ring), source="file")
-            if not shares_a_key:
-                self.replaced.publish()
 
     async def _store_and_adopt(self, keys: StoredRing) -> None:
         """Writes a key ring to the key file, and then starts using it.
@@ -437,7 +421,7 @@ class KeyRotation:
 
     async def _serve_keyring(self, link: Link, request: KeyringMessage) -> KeyringMessage:
         node = link.login.node
-        if node is None or node not in self._members():
+        if node is None or not self._is_member(node):
             raise Refused("not_member", "not a member")
         return await self.respond(node, request)
 
@@ -457,31 +441,35 @@ class KeyRotation:
 
     def _message_for(self, node: int, member_order: RingOrder | None) -> KeyringMessage:
         """Returns this node's half of a key exchange, with the key ring if the member lacks it and may get it."""
-        member = self._members().get(node)
         has_newer_ring = member_order is None or member_order < self._ring.order
-        sends_ring = has_newer_ring and member is not None and self._may_get_keys(member)
+        sends_ring = has_newer_ring and self._may_get_keys(node)
         return {"note": self.sync_note(), "ring": self.packed_ring() if sends_ring else None}
 
     async def _exchange(self, member: Member) -> None:
-        """Exchanges key rings with a member, so that both have the newer one."""
-        if member.id not in self._members():
-            return  # the member was locked out while this exchange waited for its turn
         self._last_exchange_at[member.id] = boottime_s()
         try:
-            request = self._message_for(member.id, self._member_rings.get(member.id))
-            response = await self._call(member, KEYRING, request, CALL_TIMEOUT_S)
-            order = _parse_order(response.get("note"))
-            if order is None:
-                raise RemoteError("invalid response to the mesh key exchange")
-            ring = response.get("ring")
-            if isinstance(ring, bytes):
-                await self._receive(ring)
+            await self._exchange_rings(member.id, partial(self._call, member))
         except QuarterdeckError as error:
             logger.debug("key exchange with %s failed: %s", member.record.name, type(error).__name__)
             self._exchange_errors[member.id] = str(error)
-            return
-        self._exchange_errors.pop(member.id, None)
-        self._set_member_ring(member.id, order)
+        else:
+            self._exchange_errors.pop(member.id, None)
+
+    async def exchange_over(self, link: Link) -> None:
+        """Exchanges key rings with the member that this node has dialled. Raises QuarterdeckError."""
+        assert link.login.node is not None
+        await self._exchange_rings(link.login.node, link.call)
+
+    async def _exchange_rings(self, node: int, call: Callable[..., Awaitable[KeyringMessage]]) -> None:
+        """Exchanges key rings with a member, so that both have the newer one."""
+        response = await call(KEYRING, self._message_for(node, self._member_rings.get(node)), CALL_TIMEOUT_S)
+        order = _parse_order(response.get("note"))
+        if order is None:
+            raise RemoteError("invalid response to the mesh key exchange")
+        ring = response.get("ring")
+        if isinstance(ring, bytes):
+            await self._receive(ring)
+        self._set_member_ring(node, order)
 
     def _exchange_soon(self, node: int) -> None:
         """Exchanges key rings with a member in the background, at most once per EXCHANGE_SPACING_S."""
@@ -557,7 +545,7 @@ class KeyRotation:
     def _member_status(self, member: Member, *, is_waiting: bool) -> MemberKeyStatus:
         generation, _ = self._member_rings.get(member.id, (None, b""))
         reason = self._exchange_errors.get(member.id)
-        if not self._may_get_keys(member):
+        if self._is_excluded(member):
             reason = versions.secrets_withheld(member.record.name)
         return {
             "id": id_text(member.id),

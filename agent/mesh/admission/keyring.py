@@ -116,18 +116,17 @@ def start_rotation(ring: Ring, new_key: bytes, retire_ms: int) -> Ring:
     )
 
 
-def start_lock_out(ring: Ring, new_key: bytes, generation: int) -> Ring:
+def start_urgent_rotation(ring: Ring, new_key: bytes) -> Ring:
     """Returns a key ring that introduces `new_key` and expires all other keys as early as possible.
 
-    Used to lock out a stolen machine. Unlike `start_rotation`, this works even if a rotation is in progress or there
-    are too many old keys, so a thief can't block it in those ways. `generation` is the key ring's version number after
-    the switch to the new key.
+    Unlike `start_rotation`, this works even if a rotation is in progress or there are too many old keys, so a thief
+    can't block it in those ways.
     """
     # Some members may already seal with the next key of an unfinished rotation.
     old = (OldKey(ring.next, RETIRE_MIN_MS),) if ring.next else ()
     return Ring(
         mesh=ring.mesh,
-        generation=generation - 1,
+        generation=ring.generation + (2 if ring.spreading else 1),
         primary=ring.primary,
         next=new_key,
         retire_ms=RETIRE_MIN_MS,

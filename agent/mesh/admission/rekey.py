@@ -10,16 +10,13 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import logging
-import sqlite3
 from pathlib import Path
 from typing import NamedTuple
 
-from agent.chain.admin.genesis import initial_state
-from agent.chain.admin.stored_state import read_stored_state
 from agent.chain.journal.journal import FACTS_KEPT_ON_REKEY, Journal, read_facts
 from agent.context.node_folder import REFUSED_COPY
+from agent.mesh.admission.access_file import AccessFile
 from agent.mesh.admission.bootstrap import key_comment
-from agent.mesh.admission.genesis_file import load_genesis
 from agent.mesh.admission.key_replacement import replace_client_key, replace_operator_key
 from agent.process.event_log import wall_ms
 from agent.process.home import Home, read_identity, write_private
@@ -38,7 +35,7 @@ class Rekeyed(NamedTuple):
     after: str
 
 
-def replace_node_key(home: Home, mesh: str, node: str) -> Rekeyed:
+def replace_node_key(home: Home, mesh: str, node: str, new_identity: Identity | None = None) -> Rekeyed:
     """Gives the node in `state/<mesh>/<node>` a new key and a new journal, and keeps backups of the old ones.
 
     Raises Refused `runs` if the node is running, and LocalError if its files can't be written.
@@ -58,7 +55,7 @@ def replace_node_key(home: Home, mesh: str, node: str) -> Rekeyed:
             ) from error
 
         old_id = None
-        new_identity = Identity.generate()
+        new_identity = new_identity or Identity.generate()
         with log_and_ignore(logger, "reading the old node key", LocalError):
             old_id = id_text(read_identity(key_file, "node key").id)
 
@@ -101,9 +98,7 @@ class SharedKeys(NamedTuple):
 async def replace_shared_keys(home: Home) -> SharedKeys:
     """Replaces the client key, and the operator key unless a mesh lists it. Raises LocalError."""
     operator_key = key_fingerprint(home.operator_key_file)
-    listed_by = [
-        mesh for mesh in home.meshes() if operator_key and await _is_listed(home, mesh, operator_key)
-    ]
+    listed_by = [mesh for mesh in home.meshes() if operator_key in AccessFile(home, mesh).read().state.roster]
     try:
         backups = [replace_client_key(home)]
         # A listed key may be the mesh's only admin. Without a key file there is nothing to replace.
@@ -114,27 +109,6 @@ async def replace_shared_keys(home: Home) -> SharedKeys:
             f"{home.config}: {error.strerror}; it needs a writable disk with free space"
         ) from error
     return SharedKeys(list(filter(None, backups)), operator_key if listed_by else None, listed_by)
-
-
-async def _is_listed(home: Home, mesh: str, fingerprint: str) -> bool:
-    """Returns True if the key `fingerprint` is an unrevoked operator of the mesh, according to local files.
-
-    Reads `genesis_operators`, and the replicated admin log of each node on this machine.
-    """
-    genesis = load_genesis(home, mesh)
-    first = initial_state(genesis)
-    granted = set(first.roster)
-    revoked = set(first.cuts)
-    for chains in sorted((home.state / mesh).glob("*/chains.db")):
-        try:
-            identity = read_identity(chains.with_name("identity_ed25519"), "node key")
-            state = await read_stored_state(chains, identity, mesh, genesis)
-        except (LocalError, sqlite3.Error) as error:
-            logger.debug("%s: not read, so its grants are unknown: %s", chains, error)
-            continue
-        granted.update(state.roster)
-        revoked.update(state.cuts)
-    return fingerprint in granted - revoked
 
 
 def local_nodes(home: Home, mesh: str) -> dict[str, str]:

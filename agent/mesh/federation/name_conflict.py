@@ -11,6 +11,7 @@ import hashlib
 import logging
 import os
 import time
+from collections.abc import Callable
 from typing import Annotated
 
 import msgspec
@@ -61,8 +62,15 @@ class NameConflicts:
     """Sends and receives the UDP probes that detect another mesh with this mesh's name."""
 
     def __init__(
-        self, context: NodeContext, port: UdpMux, swim: Swim, keys: KeyRotation, seeds: Seeds
+        self,
+        context: NodeContext,
+        port: UdpMux,
+        swim: Swim,
+        keys: KeyRotation,
+        seeds: Seeds,
+        is_removed: Callable[[int], bool],
     ) -> None:
+        self._is_removed = is_removed
         keyring = Keyring([hashlib.sha256(KEY_CONTEXT + context.mesh.encode()).digest()])
         self.opener = Opener(keyring, "namesakes")
         self._sealer = Sealer(keyring, "namesakes", context.id, context.start_ms, os.urandom(8))
@@ -126,8 +134,8 @@ class NameConflicts:
             return
         if sender == self._context.id or (member is not None and member.present):
             return
-        if not self._swim.admits(sender):
-            return  # a node that is locked out must not be offered a way back
+        if self._is_removed(sender):
+            return
 
         if notice.asks and now - self._responded_at.get(addr, -RESPONSE_INTERVAL_S) >= RESPONSE_INTERVAL_S:
             if len(self._responded_at) >= CONFLICTS_MAX:

@@ -349,7 +349,7 @@ class Inventory:
             now_ms = wall_ms()
             self._away = [
                 with_dead_flag(entry, now_ms, self._host_start_ms)
-                for entry in away_entries(self._all_entries(), self._present_ids(), self._ended)
+                for entry in away_entries(self.all_entries(), self._present_ids(), self._ended)
             ]
         return self._away
 
@@ -413,7 +413,7 @@ class Inventory:
     def is_forgotten(self, record: Record) -> bool:
         """Returns True if a dead node was forgotten or replaced, and must not be shown any more."""
         if self._replaced is None:
-            self._replaced = replaced_nodes(self._all_entries())
+            self._replaced = replaced_nodes(self.all_entries())
         if record.id in self._replaced:
             return True
         ended = self._ended.get(record.id)
@@ -467,7 +467,7 @@ class Inventory:
 
     # --- exchange with members
 
-    def _all_entries(self) -> Iterator[Entry]:
+    def all_entries(self) -> Iterator[Entry]:
         """Yields an up-to-date entry for this node, and then all stored entries."""
         local = self._swim.local
         yield Entry(
@@ -477,7 +477,7 @@ class Inventory:
 
     def _shared_entries(self) -> Iterator[Entry]:
         """Yields the entries to replicate: all except consoles, and nodes that operators stopped or removed."""
-        for entry in self._all_entries():
+        for entry in self.all_entries():
             if entry.record.kind == UNTRACKED_KIND:
                 continue
             if entry.known.gone is None or not is_expected_away(entry, self._ended.get(entry.id)):
@@ -537,6 +537,8 @@ class Inventory:
         entry = read_entry(shifted, self._context.mesh, verify)
         stored = self._entries.get(entry.id)
         if entry.id == self._context.id or (gone and is_expected_away(entry, self._ended.get(entry.id))):
+            return
+        if stored is None and not self._swim.admits(entry.id):
             return
         # An agent that is too old counts as away here, even if the other member sees it running.
         is_kept_out = gone is None and versions.is_too_old(entry.record)

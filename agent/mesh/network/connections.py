@@ -27,7 +27,6 @@ from discovery.errors import QuarterdeckError, Refused, Unreachable
 from discovery.gossip_pool import GossipPool
 from discovery.identity import Identity
 from discovery.links import Handler, Link
-from discovery.links.key_proof import has_key_expired
 from discovery.member import Addr, Member, addr_text
 from discovery.rpc import Method, Request, Response
 from discovery.swim import SendOverLink
@@ -147,13 +146,9 @@ class ConnectionPool:
         connections.serve(self.methods, {})
         return connections
 
-    def refuse_late_link(self, link: Link, keys_before_dial: Sequence[bytes]) -> None:
-        """Closes a new link and raises Unreachable if, during the dial, its node was removed and a mesh key expired.
-
-        A thief could otherwise delay the link until a lock-out has passed, and then rejoin over that link.
-        """
-        is_member = link.login.node in self._pool.swim.members
-        if not is_member and has_key_expired(keys_before_dial, self.mesh_keys()):
+    def refuse_late_link(self, link: Link) -> None:
+        """Closes a new link and raises Unreachable if its node was removed during the dial."""
+        if link.login.node is None or not self._pool.swim.admits(link.login.node):
             link.abort()
             raise Unreachable(f"{addr_text(link.addr)}: no longer a member")
 
@@ -370,14 +365,13 @@ class ConnectionPool:
                 log_gathered_errors(logger, "closing a connection", results)
 
     async def _dial(self, member: Member) -> Link:
-        keys_before_dial = self.mesh_keys()
         try:
             link, addr = await dial_any(
                 self.usable_addrs(member),
                 node_name=member.record.name,
                 identity=self._identity,
                 username=self._username,
-                mesh_keys=keys_before_dial,
+                mesh_keys=self.mesh_keys(),
                 expect_pub=member.record.pub,
                 methods=self.methods,
                 timeout_s=self.scale_timeout(DIAL_TIMEOUT_S),
@@ -388,7 +382,7 @@ class ConnectionPool:
                 self._pool.swim.send_hello(member.id, time.monotonic())
                 self._pool.flush()
             raise
-        self.refuse_late_link(link, keys_before_dial)
+        self.refuse_late_link(link)
         self._pool.swim.link_opened(member.id, addr, time.monotonic())
         self.add_link(link)
         return link

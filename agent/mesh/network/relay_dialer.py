@@ -84,7 +84,6 @@ class RelayDialer:
         attempts = [partial(self._dial_through, relay, target, failures) for relay in relays]
         if not attempts:
             raise Unreachable("no relay")
-        keys_before_dial = self._connections.mesh_keys()
         await self._wait_for_slot()
         self._dials_in_progress += 1
         try:
@@ -99,7 +98,7 @@ class RelayDialer:
         finally:
             self._dials_in_progress -= 1
         if target.record.mesh == self._mesh:
-            self._connections.refuse_late_link(link, keys_before_dial)
+            self._connections.refuse_late_link(link)
             self.to_members.add(link)
             link.on_close(lambda: self.to_members.discard(link))
         self.links.add(target.id, link)

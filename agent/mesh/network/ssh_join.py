@@ -1,10 +1,11 @@
-"""Joins a mesh over SSH, for a node behind a firewall that blocks UDP.
+"""Contacts a node over SSH that doesn't respond to this node's datagrams, and removes the cause if it can.
 
-The SSH login key is derived from the mesh key. Such a login can only introduce its node, which a datagram encrypted
-with the mesh key could do too.
+- A firewall blocks UDP. A `knock` login, whose key is derived from the mesh key, then carries the gossip hello.
+- The other node doesn't know this node's admission yet. The same login may send access records, but reads none.
+- This node lacks access records or the current mesh key, because it was off or restored from a snapshot. It then logs in
+  as `node`, with its node key. A member gets the records and the key ring, and a removed node learns of its removal.
 
-Any machine can respond at the dialled address, and a member is sent the mesh key. The response therefore counts only if
-the responder proves that it has the mesh key already.
+Any machine can respond at the dialled address, so it is sent nothing unless its host key is that of a member.
 """
 
 from __future__ import annotations
@@ -17,14 +18,16 @@ from collections.abc import Sequence
 
 from agent.context.node_context import NodeContext
 from agent.core.api.gossip import KNOCK, GossipMessage, KnockRequest
+from agent.core.rights import NODE
+from agent.mesh.admission.access_sync import AccessSync
 from agent.mesh.admission.key_rotation import KeyRotation
+from agent.mesh.admission.node_access import NodeAccess
 from agent.process.tasks import Tasks
 from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError, Refused
 from discovery.gossip_pool import GossipPool
 from discovery.identity import Identity
 from discovery.links import Handler, Link, dial
-from discovery.links.key_proof import has_key_expired
 from discovery.links.ssh_channel import to_asyncssh_key as ssh_key
 from discovery.member import Addr, addr_text
 from discovery.swim import SshHello
@@ -34,6 +37,7 @@ logger = logging.getLogger(__name__)
 
 KEY_CONTEXT = b"quarterdeck/knock/1\0"
 TIMEOUT_S = 3.0
+TOTAL_TIMEOUT_S = 30.0
 CONCURRENT_MAX = 8
 
 
@@ -51,9 +55,19 @@ async def dial_with_mesh_keys(addr: Addr, mesh: str, mesh_keys: Sequence[bytes],
 
 
 class SshJoin:
-    """Sends this node's join messages over SSH when UDP fails, and verifies the login keys of nodes that join that way."""
+    """Repeats this node's unanswered join messages over SSH, and serves those of other nodes."""
 
-    def __init__(self, context: NodeContext, pool: GossipPool, keys: KeyRotation, tasks: Tasks) -> None:
+    def __init__(
+        self,
+        context: NodeContext,
+        pool: GossipPool,
+        keys: KeyRotation,
+        access: NodeAccess,
+        sync: AccessSync,
+        tasks: Tasks,
+    ) -> None:
+        self._access = access
+        self._sync = sync
         self._context = context
         self._pool = pool
         self._ring = keys
@@ -70,9 +84,6 @@ class SshJoin:
 
     async def _serve_knock(self, link: Link, request: KnockRequest) -> GossipMessage:
         """Responds to a gossip hello that a joining node sends over SSH instead of UDP."""
-        # A thief could log in before a lock-out, and send the request afterwards.
-        if link.login.pub is None or not self.accepts_key(link.login.pub):
-            raise Refused("login", "the mesh key of this login has expired")
         sender = int.from_bytes(request["node"], "big")
         body = self._pool.swim.respond_to_ssh_hello(request["body"], sender, link.addr, time.monotonic())
         self._pool.flush()
@@ -85,25 +96,48 @@ class SshJoin:
             task.add_done_callback(lambda _: self._in_progress.discard(effect.addr))
 
     async def _introduce(self, effect: SshHello) -> None:
-        request = KnockRequest(node=self._context.id.to_bytes(8, "big"), body=effect.body)
-        mesh_keys = self._ring.secrets()
+        if self._access.is_removed(self._context.id):
+            return
         with log_and_ignore(logger, "joining over SSH", QuarterdeckError, TimeoutError):
-            async with asyncio.timeout(TIMEOUT_S):
-                link = await dial_with_mesh_keys(effect.addr, self._context.mesh, mesh_keys, TIMEOUT_S)
-                try:
-                    response = await link.call(KNOCK, request, TIMEOUT_S)
-                finally:
-                    link.abort()
-            body = response.get("body")
-            if not isinstance(body, bytes):
-                return
-            if not link.login.has_proven_mesh_key:
-                logger.debug("ignoring %s, which didn't prove a valid mesh key", addr_text(effect.addr))
-                return
-            if has_key_expired(mesh_keys, self._ring.secrets()):
-                logger.debug("ignoring %s, because a mesh key has just expired", addr_text(effect.addr))
-                return
-            logger.debug("joining through %s over SSH", addr_text(effect.addr))
-            assert link.login.node is not None
-            self._pool.swim.merge_ssh_hello_response(body, link.login.node, effect.addr, time.monotonic())
-            self._pool.flush()
+            async with asyncio.timeout(TOTAL_TIMEOUT_S):
+                if not await self._knock(effect):
+                    await self._catch_up(effect.addr)
+                    await self._knock(effect)
+
+    async def _knock(self, effect: SshHello) -> bool:
+        """Sends the hello, if need be with this node's admission. Returns True if a member has accepted it."""
+        try:
+            link = await dial_with_mesh_keys(effect.addr, self._context.mesh, self._ring.secrets(), TIMEOUT_S)
+        except Refused:
+            return False
+        node = link.login.node
+        assert node is not None
+        request = KnockRequest(node=self._context.id.to_bytes(8, "big"), body=effect.body)
+        try:
+            if not self._access.is_member(node) or not link.login.has_proven_mesh_key:
+                return False
+            body = (await link.call(KNOCK, request, TIMEOUT_S)).get("body")
+            if not body:
+                await self._sync.exchange_over(link)
+                body = (await link.call(KNOCK, request, TIMEOUT_S)).get("body")
+        finally:
+            link.abort()
+        if not body or not isinstance(body, bytes):
+            return False
+        logger.debug("joining through %s over SSH", addr_text(effect.addr))
+        self._pool.swim.merge_ssh_hello_response(body, node, effect.addr, time.monotonic())
+        self._pool.flush()
+        return True
+
+    async def _catch_up(self, addr: Addr) -> None:
+        """Exchanges the access records, and then the key ring if both nodes turn out to be members."""
+        identity = self._context.identity
+        link = await dial(addr, identity=identity, username=NODE, expect_pub=None, timeout_s=TIMEOUT_S)
+        node = link.login.node
+        assert node is not None
+        try:
+            await self._sync.exchange_over(link)
+            if self._access.is_member(node) and self._access.is_member(identity.id):
+                await self._ring.exchange_over(link)
+        finally:
+            link.abort()

@@ -11,12 +11,11 @@ from typing import cast
 
 from agent.chain.journal.journal import Handover
 from agent.context.node_context import NodeContext
-from agent.core.ops.access_args import FinishLockOutArgs, Invite, LockOutArgs
+from agent.core.ops.access_args import Invite, LockOutArgs
 from agent.core.ops.message import VERBS, Op
 from agent.core.ops.op_args import Forget, Retire
 from agent.core.ops.order_args import OrderArgs
 from agent.core.ops.order_op import check_order
-from agent.mesh.access.lock_out import LockOutGuard
 from agent.mesh.access.op_interfaces import ApplyResult
 from agent.mesh.admission.invitations import Invitations
 from agent.mesh.admission.key_rotation import KeyRotation
@@ -65,7 +64,6 @@ class NodeHandlers:
         engine: Engine,
         *,
         invitations: Invitations,
-        lock_outs: LockOutGuard,
         keys: KeyRotation,
         tags: NodeTags,
     ) -> None:
@@ -73,7 +71,6 @@ class NodeHandlers:
         self._shutdown = life
         self._engine = engine
         self._invitations = invitations
-        self._lock_outs = lock_outs
         self._keys = keys
         self._tags = tags
 
@@ -102,7 +99,7 @@ class NodeHandlers:
             "tag": Handler(self._tag, self._tags.check),
             "rotate_key": Handler(self._rotate_key),
             "lock_out": Handler(check=self._check_lock_out),
-            "finish_lock_out": Handler(self._finish_lock_out, prepare=self._wait_for_lock_out),
+            "finish_lock_out": Handler(check=self._refuse_old_client),
         }
 
     def _check(self, op: Op) -> None:
@@ -118,8 +115,8 @@ class NodeHandlers:
     async def _forget(self, op: Op, by: str) -> str:
         name = op.args_as(Forget).name
         return (
-            f"{name} was removed from the list but can still rejoin: `qd rotate-key --retire 1s` prevents that, "
-            f"and `qd forget {name} --stolen` also revokes its keys"
+            f"{name} was removed from the list, but is still a member and can return; "
+            f"`qd forget {name} --stolen` ends its membership"
         )
 
     async def _invite(self, op: Op, by: str) -> None:
@@ -137,13 +134,8 @@ class NodeHandlers:
         if op.message.target not in args.hosts or not set(args.hosts).isdisjoint(args.stolen):
             raise Refused("malformed", "a lock-out is sent to a host that stays, and no stolen node stays")
 
-    async def _wait_for_lock_out(self, op: Op, content: bytes | None) -> None:
-        args = op.args_as(FinishLockOutArgs)
-        await self._lock_outs.wait_until_confirmed(args.lock_out, args.generation)
-
-    async def _finish_lock_out(self, op: Op, by: str) -> ApplyResult:
-        reason = await self._keys.rotate_for_lock_out(op.args_as(FinishLockOutArgs).generation, by, op.op_id)
-        return ApplyResult("accepted", self._engine.loop.life.state.word, reason)
+    def _refuse_old_client(self, op: Op) -> None:
+        raise Refused("old_build", "this `qd` can't finish the lock-out; upgrade it, and repeat the command")
 
     async def _kill(self, op: Op, by: str) -> ApplyResult:
         """Shuts the node down. The result is `accepted` instead of `done` if daemons still have to stop."""

@@ -13,6 +13,7 @@ from typing import Any
 import msgspec
 
 from agent.chain import Journal
+from agent.chain.admin.access_record import AccessRecord
 from agent.chain.admin.admin_chain import AdminChain
 from agent.chain.replication import rendezvous
 from agent.chain.replication.feed_store import FeedStore
@@ -22,7 +23,7 @@ from agent.core.ops.message import NAMESPACE
 from discovery import sshsig
 from discovery.errors import Unreachable
 from discovery.identity import Identity, id_text
-from tests.agent.chain.chain_records import GENESIS, MESH, NODES, NOW_MS, OPS1
+from tests.agent.chain.chain_records import MESH, NODES, NOW_MS, OPS1, access_of
 
 LIMIT_S = 60.0
 
@@ -50,7 +51,7 @@ class Node:
             now_ms=self.now_ms,
         )
         self.admin = AdminChain(
-            self.store, self.replicas, identity, MESH, GENESIS, now_ms=self.now_ms, **admin
+            self.store, self.replicas, identity, lambda: net.access, now_ms=self.now_ms, **admin
         )
 
     def now_ms(self) -> int:
@@ -74,7 +75,9 @@ class Node:
         return method.decode_response(msgspec.msgpack.decode(frame))
 
     async def commit(self, message: bytes, signer: Identity = OPS1, by: str = "ops1") -> Any:
-        return await self.admin.commit_op(message, sshsig.sign(message, signer, NAMESPACE), by)
+        signature = sshsig.sign(message, signer, NAMESPACE)
+        self.net.access = self.net.access.merged([AccessRecord(message, signature)]).access
+        return await self.admin.commit_op(message, signature, by)
 
     async def close(self) -> None:
         await self.replicas.stop()
@@ -85,6 +88,7 @@ class Node:
 class Net:
     def __init__(self, root: Path) -> None:
         self.root = root
+        self.access = access_of()
         self.nodes: dict[int, Node] = {}
         self.down: set[int] = set()
         self.sides: list[set[int]] = []

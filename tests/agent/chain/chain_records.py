@@ -6,6 +6,9 @@ from functools import cache
 from typing import Any
 
 from agent.chain.admin import admin_record
+from agent.chain.admin.access_record import AccessRecord
+from agent.chain.admin.access_set import AccessSet
+from agent.chain.admin.admin_fold import AdminFold
 from agent.chain.admin.admin_record import AdminEvent
 from agent.chain.hlc import Stamp
 from agent.chain.record import DISPATCHED, Record, encode, record_hash
@@ -77,3 +80,19 @@ def event(
     found = admin_record.read_event(record, record_hash(encode(record)), node.pub, MESH)
     assert found is not None
     return found
+
+
+def access_of(events=(), genesis=GENESIS) -> AccessSet:
+    """The access set of a node that received the events in their order."""
+    ordered = sorted(events, key=lambda each: (each.position, each.digest))
+    records = [
+        AccessRecord(each.message, each.signature) for each in ordered if each.defect is None and each.op
+    ]
+    return AccessSet(MESH, genesis if isinstance(genesis, str) else "\n".join(genesis)).merged(records).access
+
+
+def folded(events=(), genesis=GENESIS, **options) -> AdminFold:
+    fold = AdminFold(genesis, access_of(events, genesis).state, **options)
+    fold.add(events)
+    fold.advance()
+    return fold

@@ -13,10 +13,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from agent.chain.admin.admin_fold import FOLD_VERSION, AdminFold, AuthorityCheck, Checkpoint
+from agent.chain.admin.access_state import AccessState
+from agent.chain.admin.admin_fold import FOLD_VERSION, AdminFold, AuthorityCheck, Checkpoint, fits
 from agent.chain.admin.admin_record import OP, OWN, RESULT, AdminEvent, own_body, result_body
 from agent.chain.admin.admin_rules import check_verbs
-from agent.chain.admin.admin_state import AdminState, Planned, Revocation, genesis_roster, parse_grant
+from agent.chain.admin.admin_state import AdminState, Planned, genesis_roster, parse_grant
 from agent.chain.hlc import Position, Stamp, stamp_after
 from agent.chain.verify import FORK_GAP
 from agent.core.ops.message import VERBS, Verb, build_op, new_ulid
@@ -30,9 +31,11 @@ from tests.agent.chain.chain_records import (
     OPS1,
     OPS2,
     STRANGER,
+    access_of,
     body_of,
     event,
     fingerprint,
+    folded,
     line,
     mesh_op,
     node_op,
@@ -64,13 +67,6 @@ def revoke(
 def grant(number: int, after_ms: int, text: str, signer: Identity = OPS1, commits: Identity = A):
     message = mesh_op("grant_operator", {"line": text}, number, commits, NOW_MS + after_ms)
     return event(commits, number, Stamp(NOW_MS + after_ms, 0), body_of(message, signer))
-
-
-def folded(events, **options) -> AdminFold:
-    fold = AdminFold(GENESIS, **options)
-    fold.add(events)
-    fold.advance()
-    return fold
 
 
 def verdicts(fold: AdminFold) -> list[str | None]:
@@ -171,7 +167,7 @@ def test_spec_of_the_latest_position_is_in_force_whatever_came_last() -> None:
         (lambda: drain(1, 0, STRANGER), "unknown_key"),
         (lambda: event(A, 1, Stamp(NOW_MS + 200_000, 0), body_of(node_op("drain", 1, C), OPS1)), "expired"),
         (lambda: event(A, 1, Stamp(NOW_MS - 100_000, 0), body_of(node_op("drain", 1, C), OPS1)), "not_yet"),
-        (lambda: grant(1, 0, "not a key"), "bad_line"),
+        (lambda: grant(1, 0, "not a key"), "not_accepted"),
         (
             lambda: event(
                 B,
@@ -228,8 +224,8 @@ def test_granted_operator_counts_from_the_grant_on_with_its_role() -> None:
             grant(4, 10, line(C, "x"), STRANGER),
         ]
     )
-    assert verdicts(fold) == ["unknown_key", None, None, "role"]
-    assert fold.state.roster[fingerprint(STRANGER)].by == fingerprint(OPS1)
+    assert verdicts(fold) == ["unknown_key", None, None, "not_accepted"]
+    assert fold.state.roster[fingerprint(STRANGER)].by == "ops1"
 
 
 def test_revocation_voids_what_lies_beyond_the_record_it_names_even_before_itself() -> None:
@@ -237,8 +233,10 @@ def test_revocation_voids_what_lies_beyond_the_record_it_names_even_before_itsel
     cut = revoke(2, 50, OPS2, place(seen))
     after = drain(2, 60, OPS2, target=A, commits=B)
     for order in ([seen, unseen, cut, after], [after, cut, unseen, seen], [seen, cut, after, unseen]):
-        fold = AdminFold(GENESIS)
+        fold = folded()
         for each in order:
+            if each is cut:
+                fold.use_access(access_of([cut]).state)
             fold.add([each])
             fold.advance()
         assert verdicts(fold) == [None, "revoked", None, "revoked"]
@@ -251,37 +249,33 @@ def test_revocation_takes_back_what_the_key_had_granted_beyond_the_cut() -> None
     used = drain(2, 20, STRANGER)
     fold = folded([granted, used])
     assert verdicts(fold) == [None, None]
-    fold.add([revoke(1, 30, OPS2, [NOW_MS, 0, "0" * 16, 0], commits=B)])
+    cut = revoke(1, 30, OPS2, [NOW_MS, 0, "0" * 16, 0], commits=B)
+    fold.use_access(access_of([granted, cut]).state)
+    fold.add([cut])
     fold.advance()
     assert verdicts(fold) == ["revoked", "unknown_key", None]
 
 
-def test_revoked_key_cannot_be_granted_again_and_the_last_admin_stays() -> None:
-    fold = folded([revoke(1, 1, OPS2), grant(2, 2, line(OPS2, "ops2")), revoke(3, 3, OPS1), drain(4, 4)])
-    assert verdicts(fold) == [None, "revoked_key", "last_admin", None]
-
-
-def test_of_two_operators_that_revoke_each_other_the_first_wins_everywhere() -> None:
-    first = revoke(1, 10, OPS1, [NOW_MS, 0, "0" * 16, 0], OPS2, A)
-    second = revoke(1, 20, OPS2, [NOW_MS, 0, "0" * 16, 0], OPS1, B)
-    one, other = folded([first, second]), AdminFold(GENESIS)
-    for each in (second, first):
-        other.add([each])
-        other.advance()
-    assert one.state == other.state
-    assert verdicts(one) == verdicts(other) == [None, "revoked"]
-
-
-def test_late_revocation_of_whoever_revoked_its_author_comes_first_all_the_same() -> None:
+def test_counter_revocation_with_an_earlier_position_is_void() -> None:
     nothing = [NOW_MS, 0, "0" * 16, 0]
-    used = [drain(n, n * 10, OPS2, NODES[n % 5]) for n in range(1, 5)]
-    later = revoke(5, 50, OPS2, nothing, OPS1)
-    late = revoke(1, 25, OPS1, nothing, OPS2, B)
-    fold = folded([*used, later], checkpoint_every=1)
-    assert verdicts(fold) == ["revoked"] * 4 + [None]
-    fold.add([late])
-    assert fold.advance() == folded([*used, late, later], checkpoint_every=99).state
-    assert verdicts(fold) == [None] * 5 + ["revoked"]
+    thiefs = revoke(1, 10, OPS1, nothing, OPS2, A)
+    owners = revoke(1, 20, OPS2, nothing, OPS1, B)
+    fold = folded([owners])
+    fold.add([thiefs, drain(2, 30)])
+    assert fold.advance().roster.keys() == {fingerprint(OPS1)}
+    assert verdicts(fold) == ["revoked", None, None]
+
+
+def test_grant_that_only_the_access_set_has_counts_from_its_date() -> None:
+    fold = folded([drain(1, 1, STRANGER), drain(3, 9, STRANGER)])
+    fold.use_access(access_of([grant(2, 5, line(STRANGER, "ops3"))]).state)
+    assert fold.advance().desired(id_text(C.id)).drain is not None
+    assert verdicts(fold) == ["unknown_key", None]
+
+
+def test_demotion_leaves_earlier_records_valid() -> None:
+    fold = folded([drain(1, 1, OPS2), grant(2, 5, line(OPS2, "ops2", "observe")), drain(3, 9, OPS2)])
+    assert verdicts(fold) == [None, None, "role"]
 
 
 def test_key_that_revokes_itself_is_in_the_roster_no_more_whatever_it_makes_void() -> None:
@@ -408,7 +402,7 @@ def test_verb_that_the_fold_cannot_apply_fails_at_import_with_the_place_to_add_i
 
 def test_append_op_on_the_admin_chain_is_void() -> None:
     message = mesh_op("append", {"chain": "notes", "sha256": "0" * 64}, 1, A)
-    fold = AdminFold(GENESIS)
+    fold = folded()
     fold.add([event(A, 1, Stamp(NOW_MS, 0), body_of(message, OPS1))])
     fold.advance()
     assert [reason and str(reason) for _, reason in fold.verdicts()] == [
@@ -514,21 +508,18 @@ def lively(seed: int) -> tuple[Made, ...]:
 
 @cache
 def scratch(seed: int) -> tuple[AdminState, list[tuple[bytes, str | None]]]:
-    """By the rule itself: all records in order, and from the beginning again with each cut that is made."""
+    """By the rule itself: all records in order, with the final access set."""
     events = sorted(history(seed), key=lambda e: (e.position, e.digest))
-    cuts: dict[str, Revocation] = {}
-    while True:
-        judge = AuthorityCheck(GENESIS, cuts)
-        verdicts = []
-        for each in events:
-            verdicts.append((each.digest, judge.void_reason(each)))
-            if judge.state.cuts != cuts:
-                break
-        else:
-            now = judge.state
-            state = AdminState(now.nodes, now.roster, now.cuts, now.spec, now.unseen, specs=now.specs)
-            return state, verdicts
-        cuts = dict(judge.state.cuts)
+    access = access_of(events).state
+    judge = AuthorityCheck(GENESIS, access)
+    verdicts = [(each.digest, judge.void_reason(each)) for each in events]
+    now = judge.state
+    return AdminState(now.nodes, access.roster, access.cuts, now.spec, now.unseen, specs=now.specs), verdicts
+
+
+@cache
+def access_after(seed: int, count: int) -> AccessState:
+    return access_of(sorted(history(seed), key=lambda e: (e.position, e.digest))[:count]).state
 
 
 @pytest.mark.slow
@@ -542,8 +533,9 @@ def test_any_order_and_delay_gives_the_same_state_and_verdicts(
 ) -> None:
     events = list(history(seed))
     order.shuffle(events)
-    fold = AdminFold(GENESIS, checkpoint_every=every)
-    for each in events:
+    fold = folded(checkpoint_every=every)
+    for count, each in enumerate(events, 1):
+        fold.use_access(access_after(seed, count))
         fold.add([each])
         if order.random() < 0.4:
             fold.advance()
@@ -565,9 +557,10 @@ def test_fold_that_holds_few_events_gives_the_same_state_or_says_that_it_is_behi
     events = sorted(history(seed), key=lambda e: (e.position, e.digest))
     for _ in range(order.randrange(3)):
         events.append(events.pop(order.randrange(len(events))))
-    fold = AdminFold(GENESIS, checkpoint_every=every)
+    fold = folded(checkpoint_every=every)
     checkpoints: list[tuple[Checkpoint, list[AdminEvent]]] = []
     for at, each in enumerate(events):
+        fold.use_access(access_after(seed, at + 1))
         fold.add([each])
         fold.advance()
         fold.trim(keep)
@@ -581,23 +574,16 @@ def test_fold_that_holds_few_events_gives_the_same_state_or_says_that_it_is_behi
         assert fold.state == wanted
     for checkpoint, before in checkpoints:
         if len(before) == sum(e.position <= checkpoint.end for e in events):
-            assert resumed(checkpoint, events) in (None, wanted)
+            assert resumed(checkpoint, events, fold.access) in (None, wanted)
 
 
-def resumed(checkpoint: Checkpoint, events: list[AdminEvent]) -> AdminState | None:
+def resumed(checkpoint: Checkpoint, events: list[AdminEvent], access: AccessState) -> AdminState | None:
     """The state of all events, folded on from a checkpoint; None where the checkpoint can't serve for that."""
-    cuts: dict[str, Revocation] = {}
-    while checkpoint.fits(cuts):
-        fold = AdminFold(GENESIS, base=checkpoint, cuts=cuts, checkpoint_every=3)
-        for each in sorted(events, key=lambda e: e.position):
-            if each.position > checkpoint.end:
-                fold.add([each])
-                fold.advance()
-                fold.trim(4)
-        if not fold.needs_refold:
-            return fold.state
-        cuts = fold.state.cuts
-    return None
+    if not fits(checkpoint.state, access):
+        return None
+    fold = AdminFold(GENESIS, access, base=checkpoint)
+    fold.add(each for each in events if each.position > checkpoint.end)
+    return fold.advance()
 
 
 @pytest.mark.slow
@@ -619,8 +605,7 @@ def test_histories_of_the_property_hold_revocations_that_reach_back_and_every_ki
         "role",
         "op_id_reused",
         "expired",
-        "revoked_key",
-        "last_admin",
+        "not_accepted",
     } <= set(codes)
 
 

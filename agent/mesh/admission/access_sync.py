@@ -1,0 +1,265 @@
+"""Keeps the access sets of a mesh's nodes equal.
+
+A node that gets new records from outside sends them to the other members at once. Members also compare a digest in each
+push/pull, and exchange their records if the digests differ.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+import time
+from collections.abc import Collection
+from dataclasses import dataclass
+from functools import partial
+
+from agent.chain.admin.access_record import AccessRecord
+from agent.chain.admin.access_set import AccessSet, Merge, Offer
+from agent.core.api.access import (
+    ACCESS,
+    SPREAD_ACCESS,
+    AccessRequest,
+    AccessResponse,
+    LaggingHost,
+    SpreadRequest,
+    SpreadResponse,
+)
+from agent.core.rights import ADMIN, KNOCK, OP
+from agent.mesh.admission.access_exchange import Exchange, exchange_access, first_page, to_wire_records
+from agent.mesh.admission.node_access import NodeAccess
+from agent.mesh.inventory.inventory import Inventory
+from agent.process.event_log import wall_ms
+from agent.process.tasks import PEER_ERRORS, Tasks
+from discovery import versions
+from discovery.bounded_dict import BoundedDict
+from discovery.errors import QuarterdeckError
+from discovery.identity import id_text
+from discovery.links import Handler, Link
+from discovery.member import Member
+from discovery.rpc import Call
+from discovery.swim import Swim
+from discovery.text import clean
+from discovery.wording import some_names
+
+logger = logging.getLogger(__name__)
+
+CALL_TIMEOUT_S = 5.0
+FANOUT = 32
+"""Number of members to which a node sends new records. In a larger mesh, each of them passes the records on."""
+RELAY_FANOUT = 4
+PARALLEL_CALLS = 32
+ASK_SPACING_S = 1.0
+
+
+class AccessSync:
+    """Exchanges this node's access records with its peers and clients."""
+
+    def __init__(self, own: NodeAccess, swim: Swim, call: Call[Member]) -> None:
+        self.own = own
+        self._swim = swim
+        self._call = call
+        self._tasks = Tasks("keys", PEER_ERRORS)
+        self._slots = asyncio.Semaphore(PARALLEL_CALLS)
+        self._asked_at = BoundedDict[int, float]()
+        self._differing: set[int] = set()
+        """The members with which the last exchange has left a difference."""
+        self._confirmed = BoundedDict[int, frozenset[bytes]]()
+        """The revocations and removals that each node is known to store."""
+
+    async def close(self) -> None:
+        await self._tasks.close()
+
+    async def add(self, records: list[AccessRecord], offer: Offer | None = None) -> Merge:
+        """Stores records that don't come from a member, and starts sending them to the members."""
+        merge = await self.own.add(records, offer)
+        if merge.added:
+            self.spread()
+        return merge
+
+    def spread(self, count: int = FANOUT) -> list[asyncio.Task[object]]:
+        """Starts exchanges with up to `count` random members."""
+        members = [member for member in self._swim.present.values() if _has_access_set(member)]
+        chosen = random.sample(members, min(count, len(members)))
+        return [self._tasks.spawn(self._exchange_with(member)) for member in chosen]
+
+    def ask(self, node: int) -> None:
+        """Starts an exchange with a member that seems to have other records."""
+        member = self._swim.present.get(node)
+        now = time.monotonic()
+        is_due = now - self._asked_at.get(node, -ASK_SPACING_S) >= ASK_SPACING_S
+        if member is not None and _has_access_set(member) and is_due:
+            self._asked_at[node] = now
+            self._tasks.spawn(self._exchange_with(member))
+
+    def sync_note(self) -> bytes:
+        return self.own.access.digest
+
+    def handle_sync_note(self, node: int, note: object, *, act: bool = False) -> None:
+        if note == self.own.access.digest:
+            self._differing.discard(node)
+            self._confirmed[node] = frozenset(self.own.access.removal_ids)
+        elif note is not None:
+            self._confirmed.pop(node, None)
+            if act:
+                self.ask(node)
+
+    def may_get_secrets(self, node: int) -> bool:
+        """Returns True if a member may be sent a new mesh key or secret. Otherwise asks it, for the next attempt.
+
+        It must store this node's revocations and removals, or it would give the thief what it gets.
+        """
+        if not self.own.is_member(node):
+            return False
+        removals = self.own.access.removal_ids
+        member = self._swim.present.get(node)
+        if member is not None and not _has_access_set(member):
+            return versions.may_get_new_secrets(member.record, after_removal=bool(removals))
+        if self._confirmed.get(node, frozenset()).issuperset(removals):
+            return True
+        self.ask(node)
+        return False
+
+    def problems(self) -> list[str]:
+        problems = []
+        if self.own.write_problem is not None:
+            problems.append(f"changes of access would be lost at a restart: {self.own.write_problem}")
+        present = self._swim.present
+        names = sorted(present[node].record.name for node in self._differing if node in present)
+        if names:
+            problems.append(
+                f"{some_names(names)}: disagrees with this node about operators or members, as after mutual "
+                "revocations; compare `qd operators --via HOST`, and run `qd deploy` for the hosts that are wrong"
+            )
+        return problems
+
+    # --- calling
+
+    async def _exchange_with(self, member: Member) -> Exchange | QuarterdeckError:
+        async def call(request: AccessRequest) -> AccessResponse:
+            return await self._call(member, ACCESS, request, CALL_TIMEOUT_S)
+
+        try:
+            async with self._slots:
+                offered = frozenset(self.own.access.removal_ids)
+                exchange = await exchange_access(call, _Peer(self, member.id, None))
+        except QuarterdeckError as error:
+            logger.debug("%s: no exchange of access records: %s", member.record.name, type(error).__name__)
+            return error
+        self._confirmed[member.id] = offered.difference(exchange.lacking)
+        if exchange.refused or (exchange.lacking and exchange.problem):
+            self._differing.add(member.id)
+        else:
+            self._differing.discard(member.id)
+        return exchange
+
+    async def exchange_over(self, link: Link) -> None:
+        """Exchanges records with the node that this node has dialled, which may not be a member."""
+        node = link.login.node
+        assert node is not None
+        offered = frozenset(self.own.access.removal_ids)
+        exchange = await exchange_access(
+            lambda request: link.call(ACCESS, request, CALL_TIMEOUT_S),
+            _Peer(self, node, link.addr[0]),
+            may_send=lambda: self.own.is_member(node) or self.own.is_removed(node),
+        )
+        self._confirmed[node] = offered.difference(exchange.lacking)
+
+    async def receive(self, node: int | None, addr: str | None, records: list[AccessRecord]) -> Merge:
+        """Stores the records that a node, or a client without a node key, has sent from `addr`."""
+        if node is None or not self.own.is_member(node):
+            names = {member.record.name for member in (self._swim.local, *self._swim.present.values())}
+            return await self.add(records, Offer(addr, wall_ms(), names))
+        merge = await self.own.add(records)
+        if merge.added and node not in self._swim.present:
+            self.spread()
+        elif merge.added and len(self._swim.present) > FANOUT:
+            self.spread(RELAY_FANOUT)
+        return merge
+
+    # --- serving
+
+    def methods(self, inventory: Inventory) -> dict[str, Handler]:
+        return {
+            **ACCESS.serve(self._serve_exchange),
+            **SPREAD_ACCESS.serve(partial(self._serve_spread, inventory)),
+        }
+
+    async def _serve_exchange(self, link: Link, request: AccessRequest) -> AccessResponse:
+        login = link.login
+        records = [AccessRecord(*fields) for fields in request.records]
+        if (
+            login.kind == OP
+            and login.role == ADMIN
+            and self.own.access.is_admin(login.fingerprint, wall_ms())
+        ):
+            merge = await self.add(records)
+        else:
+            merge = await self.receive(login.node, link.addr[0], records)
+        self.own.reload()
+        stored = self.own.stored
+        lacking = [each for each in request.known if stored is None or each not in stored.ids]
+        problem = next((error.sentence for error in merge.refused), self.own.write_problem)
+        if login.kind == KNOCK:  # The mesh key alone reads nothing.
+            return AccessResponse([], lacking, problem)
+        access = _visible_to(self.own, login.node)
+        if login.node is not None:
+            held = set(request.known).difference(request.refused)
+            self._confirmed[login.node] = frozenset(held.intersection(access.removal_ids))
+        page = first_page(access.records, access.ids.difference(request.known))
+        return AccessResponse(to_wire_records(page), lacking, problem, access.genesis)
+
+    async def _serve_spread(self, inventory: Inventory, link: Link, request: SpreadRequest) -> SpreadResponse:
+        results = await asyncio.gather(
+            *(self._confirm(each, request.ids) for each in self._swim.present.values())
+        )
+        lagging = list(filter(None, results))
+        for entry in inventory.away():
+            if self.own.is_member(entry.id):
+                lagging.append(LaggingHost(id_text(entry.id), entry.record.name, False, "is away"))
+        stored = self.own.stored
+        if stored is None or not stored.ids.issuperset(request.ids):
+            own = self._swim.local.record
+            lagging.append(
+                LaggingHost(id_text(own.id), own.name, True, self.own.write_problem or "refused it")
+            )
+        return SpreadResponse(lagging)
+
+    async def _confirm(self, member: Member, ids: Collection[bytes]) -> LaggingHost | None:
+        """Exchanges records with a member, and returns its problem unless it has stored those with these ids."""
+        lagging = partial(LaggingHost, id_text(member.id), member.record.name)
+        if not _has_access_set(member):
+            return lagging(True, versions.other_version(member.record.name))
+        exchange = await self._exchange_with(member)
+        if isinstance(exchange, QuarterdeckError):
+            return lagging(False, str(exchange))
+        if exchange.lacking.isdisjoint(ids):
+            return None
+        return lagging(True, clean(exchange.problem or "refused it"))
+
+
+@dataclass
+class _Peer:
+    """This node's `AccessStore` in an exchange that it has started with `node`."""
+
+    sync: AccessSync
+    node: int
+    addr: str | None
+
+    @property
+    def access(self) -> AccessSet:
+        return _visible_to(self.sync.own, self.node)
+
+    async def receive(self, records: list[AccessRecord]) -> None:
+        await self.sync.receive(self.node, self.addr, records)
+
+
+def _has_access_set(member: Member) -> bool:
+    return versions.runs_this_version(member.record)
+
+
+def _visible_to(own: NodeAccess, node: int | None) -> AccessSet:
+    """Returns the records that a node may see. An operator (None) sees all."""
+    if node is not None and own.is_removed(node):
+        return own.access.until_removal_of(id_text(node))
+    return own.access

@@ -1,0 +1,111 @@
+"""A running node's access set. New records take effect at once, also while the disk can't store them."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable
+from functools import partial
+
+from agent.chain.admin.access_record import AccessRecord
+from agent.chain.admin.access_set import AccessSet, Merge, Offer
+from agent.chain.admin.membership import InheritedMember
+from agent.context.node_context import NodeContext
+from agent.mesh.admission.access_file import AccessFile
+from agent.mesh.admission.genesis_file import restore_genesis
+from agent.process.system.disk_threads import is_stalled, write_in_order
+from discovery.error_log import log_and_ignore
+from discovery.errors import LocalError
+from discovery.identity import id_text
+from discovery.topic import Topic
+
+logger = logging.getLogger(__name__)
+
+
+class NodeAccess:
+    """Keeps the set in memory and in the file that it shares with `qd` and the other nodes of its folder."""
+
+    def __init__(self, context: NodeContext) -> None:
+        self._context = context
+        self._file = AccessFile(context.home, context.mesh)
+        genesis, self.genesis_warning = restore_genesis(context.home, context.mesh, context.journal)
+        self._file_version = self._file.version()
+        stored = self._file.load()
+        self.is_new = stored is None
+        """True if the file was missing or damaged at the start."""
+        self.access = stored or AccessSet(context.mesh, genesis)
+        self.stored = stored
+        """The set as it is on disk."""
+        self.write_problem: str | None = None
+        self.changed: Topic[[]] = Topic()
+
+    def is_member(self, node: int) -> bool:
+        return id_text(node) in self.access.state.members
+
+    def is_removed(self, node: int) -> bool:
+        return id_text(node) in self.access.state.removed
+
+    def apply(self, records: Iterable[AccessRecord], offer: Offer | None = None) -> Merge:
+        """Adds the acceptable records in memory. The next `save` writes them."""
+        merge = self.access.merged(records, offer)
+        self._use(merge.access)
+        return merge
+
+    def inherit(self, members: Iterable[InheritedMember]) -> None:
+        self._use(self.access.with_inherited(members))
+
+    async def add(self, records: Iterable[AccessRecord], offer: Offer | None = None) -> Merge:
+        """Adds the acceptable records, and writes them to disk unless `write_problem` then says why not."""
+        merge = self.apply(records, offer)
+        await self.save()
+        return merge
+
+    def reload(self) -> None:
+        """Takes over what another process has written to the file."""
+        version = self._file.version()
+        if version != self._file_version:
+            self._file_version = version
+            with log_and_ignore(logger, "reading the access file", LocalError):
+                self._adopt(self._file.load())
+
+    async def save(self) -> None:
+        """Writes the set if it has changed. On a full disk, it may use the reserved space."""
+        while self.stored is not self.access:
+            if is_stalled():
+                self.write_problem = "the state disk doesn't respond"
+                return
+            try:
+                written = await write_in_order(self._file.update, partial(_union, own=self.access))
+            except LocalError as error:
+                self.write_problem = str(error)
+                if not await self._release_reserve():
+                    return
+            else:
+                self._adopt(written)
+        self.write_problem = None
+
+    async def _release_reserve(self) -> bool:
+        context = self._context
+        return await context.folder.is_low_on_space() and await context.journal.release_reserve()
+
+    def _adopt(self, stored: AccessSet | None) -> None:
+        if stored is None:
+            self.stored = None
+            return
+        access = _union(stored, self.access)
+        is_on_disk = access.ids == stored.ids and len(access.inherited) == len(stored.inherited)
+        self.stored = access if is_on_disk else stored
+        self._use(access)
+
+    def _use(self, access: AccessSet) -> None:
+        if access is not self.access:
+            self.access = access
+            self.changed.publish()
+
+
+def _union(stored: AccessSet, own: AccessSet) -> AccessSet:
+    """Combines the file's set with the node's. The file wins a conflict, because `qd join` may have replaced it."""
+    if stored.ids <= own.ids and set(stored.inherited) <= set(own.inherited):
+        return own
+    # A node keeps the first operators with which it has started.
+    combined = AccessSet(own.mesh, own.genesis, stored.entries, stored.inherited)
+    return combined.merged(entry.record for entry in own.entries).access.with_inherited(own.inherited)

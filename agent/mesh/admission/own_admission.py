@@ -1,0 +1,76 @@
+"""Gets a starting node admitted, if its configuration folder has the means: an invitation, or a mesh admin's key."""
+
+from __future__ import annotations
+
+import logging
+
+from agent.chain.admin.access_record import AccessRecord, signed_record
+from agent.chain.admin.access_set import AccessSet
+from agent.context.node_context import NodeContext
+from agent.core.settings.config import Settings
+from agent.mesh.admission.access_file import AccessFile
+from agent.process.event_log import wall_ms
+from agent.process.home import Home, read_identity, write_private
+from agent.process.home.own_keys import key_fingerprint, public_file
+from agent.process.system.small_files import locked_folder
+from discovery.error_log import log_and_ignore
+from discovery.errors import LocalError, Refused
+from discovery.identity import Identity, id_text
+
+logger = logging.getLogger(__name__)
+
+
+def adopt_joined_key(settings: Settings, home: Home) -> None:
+    """Gives the node that is about to start the key which `qd join` or `qd deploy` has got admitted, if it needs one."""
+    mesh = settings.mesh
+    joined_file = home.joined_key_file(mesh)
+    if settings.restriction == "console" or not joined_file.exists():
+        return
+    node = settings.name or settings.kind
+    key_file = home.node_dir(mesh, node) / "identity_ed25519"
+    with (
+        log_and_ignore(logger, "adopting the joined key", OSError, LocalError, Refused),
+        locked_folder(home.mesh_dir(mesh)),
+    ):
+        joined = read_identity(joined_file, "joined node key")
+        members = AccessFile(home, mesh).read().state.members
+        admitted = members.get(id_text(joined.id))
+        if admitted is not None and admitted.name != settings.name:
+            return
+        if not key_file.exists():
+            write_private(public_file(key_file), f"{joined.pub_openssh(f'node of {mesh}')}\n".encode())
+            write_private(key_file, joined.to_openssh())
+        elif (own := read_identity(key_file, "node key")).pub != joined.pub:
+            if id_text(own.id) in members and admitted is None:
+                return
+            from agent.mesh.admission.rekey import replace_node_key  # late: rarely needed
+
+            replace_node_key(home, mesh, node, joined)
+        joined_file.unlink()
+        public_file(joined_file).unlink(missing_ok=True)
+
+
+def own_records(context: NodeContext, access: AccessSet) -> list[AccessRecord]:
+    """Returns the record that admits this node, if it lacks an admission and can sign one."""
+    node = id_text(context.id)
+    own = access.state.members.get(node)
+    is_signed = own is not None and own.op_id is not None and own.name == context.name
+    if is_signed or node in access.state.removed:
+        return []
+
+    def sign(key: Identity, verb: str, **args: object) -> list[AccessRecord]:
+        return [signed_record(key, verb, context.mesh, args, wall_ms())]
+
+    identity = context.identity
+    if any(invitation.joined == identity.pub for invitation in access.state.invitations.values()):
+        return sign(identity, "claim_name", name=context.name)
+    key_file = context.home.operator_key_file
+    if access.is_admin(key_fingerprint(key_file) or "", wall_ms()):
+        with log_and_ignore(logger, "reading the operator key", LocalError):
+            admitted = {
+                "pub": identity.pub,
+                "name": context.name,
+                "secrets": context.settings.kind != "console",
+            }
+            return sign(read_identity(key_file, "operator key"), "admit", nodes=[admitted])
+    return []

@@ -1,0 +1,118 @@
+"""Fills the access set from what 0.7.0 and earlier releases have stored, or still commit during an upgrade.
+
+They keep grants, revocations and lock-outs only in the admin chain, and their members only in the inventory. The same
+sources rebuild an access file that was lost.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator
+
+from agent.chain.admin.access_record import AccessRecord
+from agent.chain.admin.admin_reader import position_of, state_sort_key
+from agent.chain.admin.admin_record import ADMIN, OP
+from agent.chain.admin.membership import InheritedMember
+from agent.chain.hlc import Position
+from agent.chain.replication.feed_reader import StoredRecord
+from agent.chain.replication.feed_store import FeedStore
+from agent.context.node_context import NodeContext
+from agent.core.ops.message import VERBS, Op, decode_op
+from agent.core.ops.op_args import Forget
+from agent.mesh.admission.node_access import NodeAccess
+from agent.mesh.inventory.inventory import Inventory
+from agent.mesh.inventory.inventory_entry import replaced_nodes
+from discovery.bounded_dict import BoundedDict
+from discovery.error_log import log_and_ignore
+from discovery.errors import Refused
+from discovery.identity import id_text, node_id
+
+logger = logging.getLogger(__name__)
+
+IMPORTED_FACT = "access imported"
+"""Journal key of the start time of the last process whose access set was complete. 0.7.0 doesn't update it."""
+PENDING_MAX = 256
+ACCESS_VERBS = frozenset(name for name, verb in VERBS.items() if verb.changes_access)
+
+
+class AccessImport:
+    def __init__(
+        self, context: NodeContext, access: NodeAccess, store: FeedStore, inventory: Inventory
+    ) -> None:
+        self._inventory = inventory
+        self._context = context
+        self._access = access
+        self._store = store
+        self._pending = BoundedDict[Position, AccessRecord](PENDING_MAX)
+        """Refused records. Feeds arrive in any order, so the grant of their signer may still come."""
+
+    def run(self) -> None:
+        """Imports the stored data if the previous process was of an earlier release, or if the access file is lost."""
+        context = self._context
+        previous_start_ms = context.journal.previous_start_ms
+        is_complete = context.journal.get(IMPORTED_FACT) == previous_start_ms and not self._access.is_new
+        if not previous_start_ms or is_complete:
+            self.mark_done()
+            return
+        ops = sorted(self._stored_ops(), key=lambda each: each[0])
+        self._access.apply(_access_record(*each) for each in ops if each[2].verb in ACCESS_VERBS)
+        entries = list(self._inventory.all_entries())
+        replaced = replaced_nodes(entries)
+        members = [
+            InheritedMember(entry.record.pub, entry.record.name, entry.known.met_ms)
+            for entry in entries
+            if entry.id not in replaced
+        ]
+        self._access.inherit([*self._killed_nodes(ops), *members])
+
+    def mark_done(self) -> None:
+        """Notes that the next start needs no import. Call it once the imported set is on disk."""
+        with log_and_ignore(logger, "marking the import as done", Refused):
+            self._context.journal.set(IMPORTED_FACT, self._context.start_ms)
+
+    def observe(self, stored: StoredRecord) -> None:
+        """Imports a record of the admin chain if a node of an earlier release has committed it."""
+        body = stored.record.body or {}
+        if "level" in body or not isinstance(body.get("verb"), str) or body["verb"] not in ACCESS_VERBS:
+            return
+        for position, _, op in _parse(stored):
+            self._pending[position] = _access_record(position, stored, op)
+        self._access.apply(self._pending[position] for position in sorted(self._pending))
+        ids = self._access.access.ids
+        for position in [position for position, record in self._pending.items() if record.id in ids]:
+            del self._pending[position]
+
+    def _stored_ops(self) -> Iterator[tuple[Position, StoredRecord, Op]]:
+        verbs = ("kill", "forget", *ACCESS_VERBS)
+        for feed in self._store.feeds(ADMIN):
+            for stored in self._store.records(ADMIN, feed.writer, 0):
+                if (stored.record.body or {}).get("verb") in verbs:
+                    yield from _parse(stored)
+
+    def _killed_nodes(self, ops: list[tuple[Position, StoredRecord, Op]]) -> list[InheritedMember]:
+        """Returns the nodes that `qd kill` has stopped. The inventory keeps only their names."""
+        killed: dict[str, InheritedMember] = {}
+        for position, stored, op in ops:
+            node = id_text(node_id(stored.writer))
+            name = self._inventory.last_name(node_id(stored.writer))
+            if isinstance(op.args, Forget):
+                killed.pop(op.args.node, None)
+            elif op.verb == "kill" and name:
+                killed[node] = InheritedMember(stored.writer, name, position.wall_ms)
+        return list(killed.values())
+
+
+def _parse(stored: StoredRecord) -> Iterator[tuple[Position, StoredRecord, Op]]:
+    """Yields the op of a record with its position, unless the record is malformed. Verifies no signature."""
+    body = stored.record.body or {}
+    key = state_sort_key(stored)
+    is_signed = isinstance(body.get("message"), bytes) and isinstance(body.get("signature"), str)
+    if key is not None and stored.record.kind == OP and is_signed:
+        with log_and_ignore(logger, "decoding an op", Refused):
+            yield position_of(key), stored, decode_op(body["message"])
+
+
+def _access_record(position: Position, stored: StoredRecord, op: Op) -> AccessRecord:
+    body = stored.record.body or {}
+    early_ms = max(0, op.message.issued_at_ms - position.wall_ms)
+    return AccessRecord(body["message"], body["signature"], early_ms)
