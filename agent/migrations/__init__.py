@@ -2,7 +2,7 @@
 
 `migrate` converts the files of a folder when it is opened. Signed records can't be rewritten, so `upgrade` converts
 each one in memory when it is decoded. The readers of two files call `host_state` and `package_refresh` in the same
-way. `copied_cleanup` and `access_import` run in the agent, because they need the admin chain.
+way. `copied_cleanup` and `agent.node.access_import` run in the agent, because they need the admin chain.
 
 No marker says that a folder is up to date, because the previous release may write to it again after a rollback. Each
 step recognises old data by its content, and writes only what the previous release can read.

@@ -14,9 +14,9 @@ from agent.mesh.admission.invitations import Invitations
 from agent.mesh.admission.join_bundle import JoinBundles
 from agent.mesh.admission.own_admission import own_records
 from agent.mesh.federation.fanout import Fanout
-from agent.migrations.access_import import AccessImport
 from agent.migrations.copied_cleanup import CopiedLineCleanup
 from agent.migrations.copied_lines import KnownCopies
+from agent.node.access_import import AccessImport
 from agent.node.gossip import Gossip
 from agent.node.network import Network
 from agent.process.event_log import wall_ms

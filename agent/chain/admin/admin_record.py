@@ -53,7 +53,7 @@ def op_body(
             raise Refused("too_large", f"a spec of {len(content)} bytes; at most {CONTENT_MAX_BYTES}")
         body["content"] = content
     if content is not None or op.verb == "silence" or VERBS[op.verb].changes_access:
-        # `agent.migrations` needs it to tell what a filter meant, and which records the access set lacks.
+        # The migrations need it to tell what a filter meant, and which records the access set lacks.
         body["level"] = LEVEL
     return body
 

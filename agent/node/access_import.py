@@ -1,4 +1,4 @@
-"""Fills the access set from what 0.7.0 and earlier releases have stored, or still commit during an upgrade.
+"""Fills the access set from what earlier releases have stored, or still commit during an upgrade.
 
 They keep grants, revocations and lock-outs only in the admin chain, and their members only in the inventory. The same
 sources rebuild an access file that was lost.
@@ -30,7 +30,7 @@ from discovery.identity import id_text, node_id
 logger = logging.getLogger(__name__)
 
 IMPORTED_FACT = "access imported"
-"""Journal key of the start time of the last process whose access set was complete. 0.7.0 doesn't update it."""
+"""Journal key of the start time of the last process whose access set was complete. Earlier releases don't update it."""
 PENDING_MAX = 256
 ACCESS_VERBS = frozenset(name for name, verb in VERBS.items() if verb.changes_access)
 
