@@ -69,44 +69,45 @@ class MixedMesh:
         return wait_until(find, f"{via.name} lists {name} as {state}")
 
 
-@pytest.mark.parametrize("is_notifier_old", [True, False])
+@pytest.mark.parametrize("is_first_old", [True, False])
 def test_mixed_mesh_notifies_once_and_obeys_the_other_version(
-    fleet: Fleet, tmp_path: Path, is_notifier_old: bool
+    fleet: Fleet, tmp_path: Path, is_first_old: bool
 ) -> None:
     mesh = MixedMesh(fleet, code_of("0.7.0", tmp_path / "code"))
     with WebSite() as site, AlertReceiver() as receiver:
-        notifier = mesh.start("first", is_old=is_notifier_old)
-        fleet.converged([notifier])
+        first = mesh.start("first", is_old=is_first_old)
+        fleet.converged([first])
         spec = tmp_path / "spec.toml"
         spec.write_text(SPEC.format(site=site.url, receiver=receiver.url))
-        mesh.qd(notifier, "apply", str(spec))
-        standby = mesh.start("second", is_old=not is_notifier_old, join=notifier)
-        victim = mesh.start("victim", is_old=not is_notifier_old, join=notifier)
-        fleet.converged([notifier, standby, victim])
+        mesh.qd(first, "apply", str(spec))
+        second = mesh.start("second", is_old=not is_first_old, join=first)
+        victim = mesh.start("victim", is_old=not is_first_old, join=first)
+        fleet.converged([first, second, victim])
 
         def has_all_results(via: Agent) -> bool:
             return any(len(row["results"]) == 3 for row in mesh.qd(via, "checks"))
 
-        wait_until(lambda: has_all_results(notifier) and has_all_results(standby), "all three hosts probe")
+        wait_until(lambda: has_all_results(first) and has_all_results(second), "all three hosts probe")
         assert receiver.received == []
 
         site.statuses["/shop"] = 502
         failure = receiver.wait("shop")
-        wait_until(lambda: mesh.wait_for_alert(standby, "check failed", "firing")["by"], "it is recorded")
-        mesh.qd(standby, "ack", failure["id"])
-        assert mesh.wait_for_alert(notifier, "check failed", "acked")["by"] == notifier.name
+        wait_until(lambda: mesh.wait_for_alert(second, "check failed", "firing")["by"], "it is recorded")
+        mesh.qd(second, "ack", failure["id"])
+        upgraded = second if is_first_old else first
+        assert mesh.wait_for_alert(first, "check failed", "acked")["by"] == upgraded.name
 
-        mesh.qd(standby, "silence", "node=victim", "--for", "1h")
+        mesh.qd(second, "silence", "node=victim", "--for", "1h")
         victim.signal(signal.SIGKILL)
-        mesh.wait_for_alert(notifier, "host down", "silenced")
+        mesh.wait_for_alert(first, "host down", "silenced")
         assert receiver.of("victim is dead") == []
-        mesh.qd(standby, "silence", "node=victim", "--for", "0")
+        mesh.qd(second, "silence", "node=victim", "--for", "0")
         death = receiver.wait("victim is dead")
 
         victim.start()
         assert receiver.wait("victim is back", "over")["id"] == death["id"]
-        wait_until(lambda: mesh.wait_for_alert(standby, "host down", "over")["notified"], "it is recorded")
-        notifier.stop()
+        wait_until(lambda: mesh.wait_for_alert(second, "host down", "over")["notified"], "it is recorded")
+        first.stop()
         site.statuses["/shop"] = 200
         assert receiver.wait("shop", "over")["id"] == failure["id"]
         assert len(receiver.of("shop")) == 1 and receiver.duplicates() == []

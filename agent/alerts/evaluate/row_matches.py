@@ -97,9 +97,9 @@ def _removed_row_text(alert: Alert, view: str, problem: Problem | None) -> str:
 def return_text(alert: Alert, host: NodeRow | None) -> str:
     """Returns the text of the resolved notification for a host-down alert."""
     after = f"after {lasted_text(alert)}"
-    if host is None or not host.present:
+    if alert.removed:
         return f"{alert.subject} is no longer watched {after}: it was forgotten, or has left the mesh"
-    up_ms = host.fields.uptime_ms
+    up_ms = None if host is None else host.fields.uptime_ms
     lasted_ms = (alert.over_ms or 0) - alert.began_ms
     has_booted = up_ms is not None and up_ms < lasted_ms + NOTICED_MS
     boot = f"; it booted {span_text(up_ms or 0)} ago" if has_booted else ""

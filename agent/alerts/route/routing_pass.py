@@ -11,7 +11,6 @@ from collections.abc import Collection, Container
 from msgspec.structs import replace
 
 from agent.alerts.evaluate.row_matches import removal_text
-from agent.alerts.group.floods import SEPARATE_MAX
 from agent.alerts.records import holds
 from agent.alerts.records.alert_record import LISTED_MAX, RECEIVERS_MAX, Alert
 from agent.alerts.records.holds import Hold, is_hold
@@ -24,6 +23,7 @@ from agent.alerts.route.notices import Notice, batch_key, name_of
 from agent.alerts.route.receivers import PROGRAM, Receiver
 from agent.alerts.route.router import ReceiversFor, Router
 from agent.alerts.route.scopes import with_scopes
+from agent.alerts.track.floods import SEPARATE_MAX
 from agent.alerts.track.tracker import AlertTracker
 from agent.core.lists.alerts import WARNING, Upcoming
 from agent.core.lists.problem import DEAD, MESH_LOST, PAUSED

@@ -16,7 +16,6 @@ from agent.alerts.collect.view_row import ViewRow
 from agent.alerts.collect.whole_list import WholeList
 from agent.alerts.evaluate.matchers import DEFAULT_RANK, RuleMatcher, has_current_state, is_joining_or_leaving
 from agent.alerts.evaluate.view_rows import ViewRows
-from agent.alerts.group.floods import Floods
 from agent.alerts.group.inhibitor import Inhibitor, LocalNode, is_silent
 from agent.alerts.group.match_groups import MatchGroups
 from agent.alerts.group.partition import Peers
@@ -34,6 +33,7 @@ from agent.alerts.records.moment import NEVER, Now
 from agent.alerts.silence.muting import Muting
 from agent.alerts.silence.windows import Windows
 from agent.alerts.track.alert_mutes import AlertMutes
+from agent.alerts.track.floods import Floods
 from agent.alerts.track.missed_failures import MissedFailures
 from agent.alerts.track.resolver import Resolver
 from agent.alerts.track.spec_changes import SpecChanges

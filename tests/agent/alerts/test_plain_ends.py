@@ -1,6 +1,7 @@
 """The end of a host's death, and reminders, say how things are now."""
 
 import pytest
+from msgspec.structs import replace
 
 from agent.alerts.deliver.messages import as_reminder, make_notification
 from agent.alerts.evaluate.row_matches import return_text
@@ -20,11 +21,16 @@ DEATH = Alert(id="a", name="host down", row="8", subject="web-8", began_ms=0, ov
         ),
         ({"state": "alive", "uptime_ms": 86_400_000}, "web-8 is back after 74 s"),
         ({"state": "alive"}, "web-8 is back after 74 s"),
-        (None, "web-8 is no longer watched after 74 s: it was forgotten, or has left the mesh"),
+        (None, "web-8 is back after 74 s"),
     ],
 )
 def test_end_of_a_death_says_if_the_host_has_started_again(row, text):
     assert return_text(DEATH, row and NodeRow({"id": "8", **row}, 0.0)) == text
+
+
+def test_end_of_a_death_says_if_the_host_was_removed():
+    text = return_text(replace(DEATH, removed=True), None)
+    assert text == "web-8 is no longer watched after 74 s: it was forgotten, or has left the mesh"
 
 
 def test_reminder_has_the_present_text_and_no_details_of_the_beginning():

@@ -267,9 +267,8 @@ async def test_only_upgraded_host_hands_over_if_it_reaches_no_receiver(cluster, 
     assert await cluster.routes(90) == ["n1 to a"]
 
 
-@pytest.mark.parametrize("has_booted_alone", [False, True])
 @virtual_time
-async def test_return_of_the_only_host_that_can_send_a_rule_is_no_removal(cluster, has_booted_alone):
+async def test_return_of_the_only_host_that_can_send_a_rule_is_no_removal(cluster):
     first, *_ = await cluster.start(rule("gone", "fleet state:dead", to="b"))
     first.write_contact("b")
     await asyncio.sleep(20)

@@ -420,7 +420,7 @@ def resolved(over_ms: int = 209_000, **fields: Any) -> Alert:
         ({"uptime_ms": 38_000}, "is back after 9 s; it booted 38 s ago"),
         ({"uptime_ms": 39_000}, "is back after 9 s"),
         ({}, "is back after 9 s"),
-        ({"state": "leaving"}, "has left the mesh"),
+        ({"state": "leaving"}, "is back after 9 s"),
     ],
 )
 def test_return_of_a_host_mentions_a_boot_during_its_absence(fields, text) -> None:
