@@ -66,7 +66,8 @@ class OperatorMethods:
             own_keys[node["node_id"]] = str(response.get("own_key") or "")
         rows = [*mesh_keys.rows, *host_rows]
         state = self._chains.admin.state()
-        forgotten_ids = (node for node, desired in state.nodes.items() if desired.ended is not None)
+        forgotten_ids = [node for node, desired in state.nodes.items() if desired.ended is not None]
+        forgotten_ids += state.removed
         forgotten = {node: self._inventory.last_name(int(node, 16)) or node for node in forgotten_ids}
         more = ListExtras(own_keys=own_keys, forgotten=forgotten, stolen=sorted(state.removed))
         more["first_keys"] = self._inventory.first_operator_keys()

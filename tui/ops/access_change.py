@@ -5,15 +5,17 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 
 from agent.chain.admin.access_record import AccessRecord
 from agent.core.api.access import SPREAD_ACCESS, LaggingHost, SpreadRequest
+from agent.core.lists.listing import Query
+from agent.core.lists.nodes import ListedNode
 from agent.core.lists.operators import OPERATORS
 from agent.core.ops.access_args import REMOVED_MAX
 from discovery.errors import LocalError, QuarterdeckError, Refused, Unreachable
-from discovery.versions import other_version
+from discovery.versions import other_version, runs_this_version
 from tui.client.access_sync import AccessSync, exchange, fetch_access, has_access_set
 from tui.client.client import Client
 from tui.keys.known_hosts import KnownHost
@@ -116,17 +118,22 @@ async def spread(client: Client, revoked: Collection[str] = (), *, is_own_key: b
     sync = client.access_sync()
     result = Spread()
     reached: set[str] = set()
-    if has_access_set(client):
-        try:
+    try:
+        running = [row for row in await client.nodes(client.mesh) if row.is_up]
+        if has_access_set(client):
             access = sync.access if sync else await fetch_access(client)
-            running = {row.id for row in await client.nodes(client.mesh) if row.is_up}
             response = await client.call(SPREAD_ACCESS, SpreadRequest(access.removal_ids), SPREAD_TIMEOUT_S)
             result.lagging = {host.id: host for host in response.lagging}
-            reached = running - result.lagging.keys()
-        except QuarterdeckError as error:
-            if not is_own_key:
-                raise
-            logger.debug("the agent no longer serves the revoked key: %s", error)
+        on_chain = [row for row in running if not (has_access_set(client) and runs_this_version(row.data))]
+        if on_chain:
+            for row in on_chain:
+                result.lagging.pop(row.id, None)
+            result.lagging |= await _lagging_on_chain(client, on_chain, revoked)
+        reached = {row.id for row in running} - result.lagging.keys()
+    except QuarterdeckError as error:
+        if not is_own_key:
+            raise
+        logger.debug("the agent no longer serves the revoked key: %s", error)
     if sync is None:
         return result
 
@@ -149,27 +156,38 @@ async def spread(client: Client, revoked: Collection[str] = (), *, is_own_key: b
     return result
 
 
+async def _lagging_on_chain(
+    client: Client, nodes: Sequence[ListedNode], revoked: Collection[str]
+) -> dict[str, LaggingHost]:
+    """Waits for peers without an access set to get the revocations through the admin chain. Returns those that don't."""
+    query = Query(mesh=client.mesh, all=True)
+    deadline = time.monotonic() + CHAIN_LAG_S
+    while True:
+        listing = await client.fetch(OPERATORS, query)
+        accepting = {
+            key.node_id for key in listing.typed_rows() if key.fingerprint in revoked and not key.revoked
+        }
+        if accepting.isdisjoint(node.id for node in nodes) or time.monotonic() >= deadline:
+            break
+        await asyncio.sleep(POLL_EVERY_S)
+    return {
+        node.id: LaggingHost(node.id, node.name, node.id in accepting, "it runs another version")
+        for node in nodes
+        if node.id in accepting or node.name in listing.missing.silent
+    }
+
+
 async def _deliver(sync: AccessSync, host: KnownHost, revoked: Collection[str]) -> None:
     """Logs in to a host and sends it the records. Raises Refused unless it stores them, or Unreachable."""
     _, client = await sync.log_in_to_one_of([host])
     if isinstance(client, Refused):
         raise client
     async with client:
-        if not has_access_set(client):
-            await _wait_for_chain(client, revoked)
+        if has_access_set(client):
+            _, refused_ids = await exchange(client, sync.access)
+            if not refused_ids.isdisjoint(sync.access.removal_ids):
+                raise Refused("not_kept", "it refuses the records, or can't write them")
             return
-        _, refused_ids = await exchange(client, sync.access)
-        if not refused_ids.isdisjoint(sync.access.removal_ids):
-            raise Refused("not_kept", "it refuses the records, or can't write them")
-
-
-async def _wait_for_chain(client: Client, revoked: Collection[str]) -> None:
-    """Waits until an agent without an access set has the revocations, which only its peers can give it."""
-    deadline = time.monotonic() + CHAIN_LAG_S
-    while True:
         keys = (await client.fetch(OPERATORS)).typed_rows()
-        if {key.fingerprint for key in keys if key.revoked}.issuperset(revoked):
-            return
-        if time.monotonic() >= deadline:
-            raise Refused("old_build", "it runs another version, and is cut off from the other hosts")
-        await asyncio.sleep(POLL_EVERY_S)
+        if not {key.fingerprint for key in keys if key.revoked}.issuperset(revoked):
+            raise Refused("old_build", "it runs another version, and only its peers can tell it")

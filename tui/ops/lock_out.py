@@ -160,16 +160,17 @@ class LockOutSession:
             list_all_nodes(client, client.mesh), client.fetch(OPERATORS, Query(mesh=client.mesh, all=True))
         )
         more = listing.more
+        state = sync.access.state
         claimed_keys = more.get("own_keys", {})
         return MeshView(
             nodes,
             listing.typed_rows(),
-            sync.access.state,
+            state,
             claimed_keys,
             # An agent of another version knows only the current reports.
             first_keys=more.get("first_keys", claimed_keys),
-            forgotten={**sync.access.state.removed_names, **more.get("forgotten", {})},
-            stolen={*sync.access.state.stolen, *more.get("stolen", ())},
+            forgotten={**more.get("forgotten", {}), **state.removed_names},
+            stolen=state.stolen if has_access_set(client) else more.get("stolen", ()),
         )
 
     async def responding(self, nodes: Collection[str]) -> set[str]:
