@@ -187,6 +187,7 @@ def make_host_services(
         daemons=LocalNode(context, engine, assignments, name_of).daemons,
         adopted=lambda: engine.adoption.daemon_names(),
         stopped_by=lambda name: assignments.stopped_daemons().get(name, {}).get(context.id),
+        crashes=lambda name: engine.loop.daemon_crashes(name),
         ignored=("*",) if context.settings.workstation else context.settings.ignore_services,
         ends=ExitTracker(
             context.journal.get(CONTAINER_EXITS_KEY, [], list[str]),

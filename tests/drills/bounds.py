@@ -32,7 +32,10 @@ CRASH_S = 35  # a container, or a unit that systemd restarts: the agent looks ev
 RESTART_LOOP_S = 60  # services.md: a loop with status 0
 EXPECTED_S = 600  # services.md: the run after which a service is expected
 EXPECTED_LAG_S = 30  # services.md: the time in which the agent notices that
-STRANDED_S = 300  # services.md: the wait for a service that stopped with a crashed dependency
+STRANDED_S = (
+    300  # services.md: the wait for a service that was recreated, or stopped with a crashed dependency
+)
+HUNG_JOB_S = 180  # services.md: a timer job without CPU use or I/O
 DISK_S = 45  # disks.md
 BOOT_WAIT_S = 300  # disks.md: nothing is missing so soon after a boot
 ARRAY_S, POOL_S = 60, 1800  # hardware.md: a lost member; errors that only ZFS has counted

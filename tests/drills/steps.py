@@ -208,6 +208,27 @@ TIMER = (
     write("/etc/systemd/system/dump.timer", "[Timer]\nOnActiveSec=1\nAccuracySec=1\n"),
 )
 
+
+def frequent_job(script: str) -> Action:
+    """Starts the timer of the job `dump`, which is due every 30 s."""
+    return (
+        RESTORE_DATABASE,
+        write("/etc/systemd/system/dump.service", f"[Service]\nType=oneshot\nExecStart=sh -c '{script}'\n"),
+        write("/etc/systemd/system/dump.timer", "[Timer]\nOnCalendar=*:*:0/30\nAccuracySec=1\n"),
+        "systemctl start dump.timer",
+    )
+
+
+def workers(count: int) -> Action:
+    unit = write("/etc/systemd/system/worker@.service", "[Service]\nExecStart=sleep 99999\n")
+    return unit, f"systemctl start $(seq -f worker@%g {count})"
+
+
+def three_times(command: str) -> Action:
+    """Runs a command three times, too far apart for a crash loop."""
+    return command, pause(70), command, pause(70), command
+
+
 ENGINES: Mapping[str, Action] = {
     "podman": (
         write("/etc/containers/containers.conf", f"{PODMAN_SETTINGS}service_timeout = 0\n"),

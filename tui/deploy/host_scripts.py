@@ -132,6 +132,14 @@ if [ -d /run/systemd/system ]; then
   say systemd yes
   systemctl --user show -p Version >/dev/null 2>&1 && say manager yes
 fi
+if ! command -v smartctl >/dev/null && [ ! -x /usr/sbin/smartctl ] && ! systemd-detect-virt -qc 2>/dev/null; then
+  say drives "$(for drive in /sys/block/sd* /sys/block/nvme*; do
+    [ "$(cat "$drive/removable")" = 0 ] && echo $(cat "$drive/device/vendor" "$drive/device/model")/
+  done 2>/dev/null)"
+fi
+if command -v podman >/dev/null && [ -d /var/lib/containers/storage ]; then
+  [ "$(systemctl is-enabled podman.socket 2>/dev/null)" = disabled ] && say lacks_podman_socket yes
+fi
 [ -e "/var/lib/systemd/linger/$(id -un)" ] && say linger yes
 if [ -d {container_paths.MOUNTS} ]; then
   cat /proc/[0-9]*/cmdline 2>/dev/null | tr '\\0' '\\n' | grep -q '^{container_paths.PYTHON}' && say container yes
@@ -179,6 +187,18 @@ esac
 """Script that prints `done=no` if the user isn't in sudoers. Running a command can't show that, because sudo first
 asks such a user for a password, too."""
 NOTHING = f"{_SAY}say done yes\n"
+ENABLE_PODMAN_SOCKET = f"{_SAY}systemctl -q enable --now podman.socket && say done yes\n"
+INSTALL_SMARTMONTOOLS = f"""\
+{_SAY}
+export DEBIAN_FRONTEND=noninteractive NEEDRESTART_SUSPEND=1
+apt_install() {{ apt-get -qq -o DPkg::Lock::Timeout=60 install --no-install-recommends --no-remove smartmontools; }}
+{{
+  if command -v apt-get; then apt_install || {{ apt-get -qq update; apt_install; }}
+  elif command -v dnf; then dnf -qy --setopt=install_weak_deps=False install smartmontools
+  elif command -v zypper; then zypper -qn install --no-recommends smartmontools
+  else echo "it has neither apt-get, dnf nor zypper" >&2; false; fi
+}} </dev/null >/dev/null && say done yes
+"""
 
 _UNPACK = """\
 umask 022
@@ -249,6 +269,10 @@ class Facts(TypedDict):
     """The kernel's architecture, which differs from `machine` if a 64-bit kernel runs a 32-bit system."""
     read_only: NotRequired[bool]
     lacks_tar: NotRequired[bool]
+    drives_without_smartctl: NotRequired[list[str]]
+    """The vendor and model of each fixed drive, if smartctl isn't installed."""
+    lacks_podman_socket: NotRequired[bool]
+    """True if root has used Podman, and its API socket is disabled."""
     container: NotRequired[bool]
     """True if an agent runs there from the container image."""
     firewall: NotRequired[str]
@@ -303,6 +327,8 @@ def read_facts(values: Mapping[str, str]) -> Facts:
         "kernel_machine": machine,
         "read_only": "read_only" in values,
         "lacks_tar": "lacks_tar" in values,
+        "drives_without_smartctl": [each.strip() for each in values.get("drives", "").split("/")[:-1]],
+        "lacks_podman_socket": "lacks_podman_socket" in values,
         "container": "container" in values,
         "firewall": values.get("firewall", ""),
         "file_systems": {

@@ -27,6 +27,7 @@ from agent.core.lists.checks import ANSWERED, CONNECT, REFUSED
 from agent.core.lists.listing import Listing, Query
 from agent.core.reading import Reading
 from agent.host.services.failing import FailingServices
+from agent.host.services.restart_loops import Crash, repeated_crashes, with_repeated_crashes
 from agent.host.services.service import UNKNOWN_CRASH_REASON, Service, mark_stale, with_crash
 from agent.jobs.image_jobs import muted_services
 from agent.jobs.job_rows import MeshView, job_rows
@@ -166,11 +167,19 @@ class FullAgent(Agent):
         nginx = Service(name="nginx.service", kind="unit", state="running", since_ms=10**6, ports=(80,))
         if "unit" in host.wrong:
             nginx = msgspec.structs.replace(nginx, state="failed", bad=True, since_ms=self._lasted_ms("unit"))
+            if host.id % 2 == 0:  # as a timer job that hangs
+                nginx = msgspec.structs.replace(nginx, health="unhealthy", is_unreliable=True)
         shop = Service(name="shop", kind="container", state="running", since_ms=10**6)
         if "loop" in host.wrong:
             restarts, run_ms = divmod(self._lasted_ms("loop"), round(CRASH_EVERY_S * 1000))
             shop = msgspec.structs.replace(shop, restarts=restarts + 1, since_ms=run_ms)
             shop = with_crash(shop, UNKNOWN_CRASH_REASON if host.is_slow else "exit status 1")
+            # On every second host a signal ends the runs, so that they also count as crashes within an hour.
+            every_ms = round(CRASH_EVERY_S * 1000)
+            crashes = [
+                Crash(-run_ms - n * every_ms, every_ms, host.id % 2 == 0) for n in range(min(5, restarts + 1))
+            ]
+            shop = with_repeated_crashes(shop, repeated_crashes(crashes, 0), shop.reason)
         for reading, row, what in ((self.units, nginx, "unit"), (self.containers, shop, "loop")):
             is_late = host.is_slow and rng.random() < 0.6 and now_s - reading.read_at < SLOW_GAP_S
             if is_late or (reading is self.units and "systemd" in host.wrong):

@@ -14,6 +14,7 @@ import pytest
 from tests.tui.deploy.python_mirror import archive_of
 from tui.deploy.host_facts import USER_CODE
 from tui.deploy.host_scripts import (
+    INSTALL_SMARTMONTOOLS,
     MAY_SUDO,
     PROBE,
     Facts,
@@ -67,9 +68,9 @@ class ProbedHost:
         self.program("id", f"case $1 in -u) echo {uid} ;; -un) echo ops ;; -Gn) echo {groups} ;; esac")
 
     def run(self, script: str) -> subprocess.CompletedProcess[str]:
-        script = re.sub(r'(?<=[ "<])/(?=etc/|run/|var/|opt/|proc/)', f"{self.root}/", script).replace(
-            "/$$/", "/self/"
-        )
+        script = re.sub(
+            r'(?<=[ "<])/(?=etc/|run/|var/|opt/|proc/|sys/|usr/sbin/)', f"{self.root}/", script
+        ).replace("/$$/", "/self/")
         env = {
             "PATH": f"{self.root}/bin",
             "HOME": f"{self.root}/other",
@@ -98,6 +99,8 @@ def test_facts_of_a_bare_host(host: ProbedHost) -> None:
     absent = ("gzip", "root", "sudo", "sudo_asks", "sudo_needs_tty", "admin", "systemd", "manager", "linger")
     assert host.facts() == {
         **dict.fromkeys(absent, False),
+        "drives_without_smartctl": [],
+        "lacks_podman_socket": False,
         "id": "m1 b1",
         "hostname": "web",
         "os": "Debian 12",
@@ -312,3 +315,32 @@ def test_python_that_fails_to_unpack_or_run_is_not_installed(tmp_path: Path) -> 
         result = unpack(tmp_path, archive)
         assert result.returncode and message in result.stderr
         assert not [*(tmp_path / "python").iterdir()]
+
+
+def test_fixed_drives_are_named_only_outside_a_container_and_without_smartctl(host: ProbedHost) -> None:
+    for name, removable, model in (("sda", 0, "WDC WD40  "), ("sdb", 1, "Stick"), ("nvme0n1", 0, "Samsung")):
+        host.write(f"sys/block/{name}/removable", f"{removable}\n")
+        host.write(f"sys/block/{name}/device/model", f"{model}\n")
+    host.write("sys/block/sda/device/vendor", "ATA     \n")
+    assert host.facts()["drives_without_smartctl"] == ["ATA WDC WD40", "Samsung"]
+    for program in ("smartctl", "systemd-detect-virt"):
+        host.program(program)
+        assert host.facts()["drives_without_smartctl"] == []
+        host.remove(program)
+
+
+@pytest.mark.parametrize(("state", "is_lacking"), [("disabled", True), ("enabled", False), ("masked", False)])
+def test_podman_socket_is_lacking_if_it_is_disabled_and_podman_was_used(host, state, is_lacking) -> None:
+    host.program("podman")
+    host.program("systemctl", f"echo {state}")
+    assert not host.facts()["lacks_podman_socket"]
+    host.write("var/lib/containers/storage/db.sql")
+    assert host.facts()["lacks_podman_socket"] == is_lacking
+
+
+def test_installation_updates_the_package_lists_only_if_it_needs_them(host: ProbedHost) -> None:
+    lists = host.root / "lists"
+    assert "neither apt-get" in host.run(INSTALL_SMARTMONTOOLS).stderr
+    host.program("apt-get", f"case $* in *update) echo >>{lists} ;; *smartmontools) [ -e {lists} ] ;; esac")
+    assert [host.run(INSTALL_SMARTMONTOOLS).stdout for _ in range(2)] == ["quarterdeck done=yes\n"] * 2
+    assert lists.read_text() == "\n"
