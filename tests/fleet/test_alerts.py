@@ -174,3 +174,17 @@ def test_crash_of_an_agent_is_notified_late_if_the_receiver_was_unreachable(flee
             "the late notification",
             90,
         )
+
+
+def test_daemon_that_a_drain_keeps_from_running_fails_when_the_mute_ends(fleet: Fleet) -> None:
+    with AlertReceiver() as receiver:
+        fleet.boot("a", "b")
+        daemon = '[[daemon]]\nname = "web"\ncommand = ["sleep", "600"]\non = "node=b"\n'
+        apply_alert(fleet, receiver.url, when="daemons failing:yes", name="failing", more=daemon)
+        wait_until(lambda: [row["state"] for row in fleet.qd_json("daemons")] == ["running"], "it runs")
+        fleet.qd_json("drain", "b", "--wait", "drained")
+        assert fleet.qd_json("view", "daemons failing:yes") == []
+        fleet.qd_json("drain", "b", "--for", "1s")
+        receiver.wait("web", timeout_s=120)
+        fleet.qd_json("resume", "b")
+        receiver.wait("web", "over")

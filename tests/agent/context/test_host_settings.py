@@ -70,8 +70,7 @@ def test_disk_full_is_tolerated_unless_the_host_has_its_own_budget(flags, permil
     assert settings.tolerated_disk_permille == permille
 
 
-def test_ignore_unwatched_follows_the_spec_without_a_restart(monkeypatch):
-    monkeypatch.setattr(unwatched, "is_planned", lambda record, state: False)
+def test_ignore_unwatched_follows_the_spec_without_a_restart():
     settings = HostSettings(load({"mesh": "lab"}, None, {}))
     sources = Mock(unread=lambda: [unwatched.UnreadSource("docker", "no answer")], twins=dict, waiting=dict)
     sources.refresh = AsyncMock()

@@ -159,6 +159,16 @@ def test_maintenance_enter_carries_its_deadline_and_names_what_stops(agent: Cann
     assert main_of(qd, ["maintenance"], "alpha.compute.c1") == 2
 
 
+@pytest.mark.parametrize("command", [["drain"], ["maintenance", "enter"]])
+def test_taking_a_node_out_says_how_long_it_is_muted(agent: CannedAgent, qd: Qd, command: list[str]) -> None:
+    assert main_of(qd, command, "alpha.compute.c1", "--dry-run") == 0
+    assert "Alerts are muted for an hour, except for disks and hardware." in qd.out
+    assert main_of(qd, command, "alpha.compute.c1", "--dry-run", "--for", "3h") == 0
+    assert "Alerts are muted for 3h" in qd.out
+    assert main_of(qd, command, "alpha.compute.c1", "--yes") == 0
+    assert "Alerts are muted for an hour" in qd.err
+
+
 def test_drop_replicas_takes_one_node_and_its_chains(agent: CannedAgent, qd: Qd) -> None:
     [result] = qd.json("drop-replicas", "alpha.compute.c1", "orders", "users", "orders")
     assert result["op"] == "drop_replicas" and agent.ops[0]["args"] == {"chains": ["orders", "users"]}

@@ -200,7 +200,7 @@ def test_drain_asks_for_a_deadline_and_sends_it() -> None:
     async def main() -> None:
         async with console() as here:
             await here.press("down", "d")
-            await here.shows("Drain 1 node", "Deadline  5m")
+            await here.shows("Drain 1 node", "Deadline  5m", "Alerts are muted for an hour")
             await here.press("ctrl+u", "=soon", "enter")
             await here.shows("'soon': not a duration")
             await here.press("ctrl+u", "=30d", "enter")
