@@ -28,6 +28,7 @@ from agent.programs.supervisor.run_files import fingerprint_of
 from agent.spec.assignment_bits import AssignmentBits
 from agent.spec.placement import Candidate, HandoverDelay, Plan, Planner, is_bound_to_node, may_run
 from agent.spec.resources import UNKNOWN, Capacity, ResourceReservations
+from agent.spec.secret_rights import lacks_secrets
 from agent.spec.selector import read_selector
 from agent.spec.spec_file import DaemonSpec, FleetSpec, Resources
 from discovery.member import Member, Record
@@ -543,15 +544,18 @@ class Assignments:
         swim = self._swim
         runs = self.running_by_node()
         keeps = self.kept_by_node()
+        members = self._chains.admin.state().members
+
+        def candidate(member: Member, eligible: bool) -> Candidate:
+            return _candidate_of(member, eligible, keeps, runs, lacks_secrets(members, member.id))
+
         others = [
-            _candidate_of(
-                member, member.present and may_run(member.state.word, member.record.maintenance), keeps, runs
-            )
+            candidate(member, member.present and may_run(member.state.word, member.record.maintenance))
             for member in swim.members.values()
         ]
         # This node stays a candidate in its own view while it is drained: the engine holds the daemons back, and the
         # exit from maintenance waits for them.
-        return [_candidate_of(swim.local, True, keeps, runs), *others]
+        return [candidate(swim.local, True), *others]
 
     def close(self) -> None:
         """Cancels any scheduled call of `evaluate`."""
@@ -588,6 +592,7 @@ def _candidate_of(
     eligible: bool,
     keeps: Mapping[int, frozenset[str]],
     runs: Mapping[int, frozenset[str]] = {},
+    without_secrets: bool = False,
 ) -> Candidate:
     record = member.record
     return Candidate(
@@ -601,6 +606,7 @@ def _candidate_of(
         keeps=keeps.get(record.id, frozenset()),
         capacity=_capacity_of(record),
         runs=runs.get(record.id, frozenset()),
+        lacks_secrets=without_secrets,
     )
 
 

@@ -15,6 +15,7 @@ from agent.mesh.inventory.inventory import Inventory
 from agent.programs.assignments import Assignments
 from agent.programs.node_chains import DEAD_NODE_TTL_S, NodeChains
 from agent.spec.placement import may_run
+from agent.spec.secret_rights import lacks_secrets
 from agent.spec.selector import read_selector
 from agent.spec.spec_file import DaemonSpec
 from agent.spec.unschedulable import NodeAvailability, Unschedulable, daemons_missing_from, unschedulable
@@ -174,6 +175,7 @@ class MissingDaemons:
             workstation=record.workstation,
             runs_no_programs=record.runs_no_programs,
             is_read_only=record.is_read_only,
+            lacks_secrets=lacks_secrets(self._chains.admin.state().members, record.id),
             has_left=has_left,
             absent=absent,
             planned=not absent and is_planned(record, record.state) and not has_mute_ended,

@@ -24,6 +24,7 @@ from itertools import islice
 import msgspec
 
 from agent.spec.resources import UNKNOWN, Capacity, ResourceReservations
+from agent.spec.secret_rights import may_use_secrets
 from agent.spec.selector import read_selector
 from agent.spec.spec_file import DaemonSpec, FleetSpec
 from discovery.wording import counted
@@ -54,6 +55,8 @@ class Candidate(msgspec.Struct, frozen=True):
     workstation: bool = False
     runs: frozenset[str] = frozenset()
     """The daemons with a `count` that run on the node and aren't in `keeps`."""
+    lacks_secrets: bool = False
+    """True if the node was admitted without the right `secrets`."""
 
 
 def may_run(state: str, maintenance: str) -> bool:
@@ -108,13 +111,11 @@ class _EligibleNodes(msgspec.Struct, frozen=True):
     cordoned: tuple[Candidate, ...]
 
     @classmethod
-    def select(cls, on: str, candidates: Iterable[Candidate]) -> _EligibleNodes:
-        """Collects the candidates that may run daemons and match the selector `on`."""
-        selector = read_selector(on)
-        nodes = sorted(
-            (node for node in candidates if node.eligible and selector.matches(node)),
-            key=lambda node: node.id,
-        )
+    def select(cls, daemon: DaemonSpec, candidates: Iterable[Candidate]) -> _EligibleNodes:
+        """Collects the candidates that may run daemons, match the daemon's selector and may hold its secrets."""
+        selector = read_selector(daemon.on)
+        matching = (node for node in candidates if node.eligible and selector.matches(node))
+        nodes = sorted((node for node in matching if may_use_secrets(daemon, node)), key=lambda node: node.id)
         return cls(
             ids=tuple(node.id for node in nodes),
             by_id={node.id: node for node in nodes},
@@ -143,7 +144,8 @@ class _Stops(msgspec.Struct, frozen=True):
         Nodes that no longer match the daemon's selector are ignored, so their instances can be placed elsewhere.
         """
         selector = read_selector(daemon.on)
-        unmatched = {c.id for c in view if c.id in nodes and not selector.matches(c)}
+        stopped = (c for c in view if c.id in nodes)
+        unmatched = {c.id for c in stopped if not (selector.matches(c) and may_use_secrets(daemon, c))}
         here = frozenset(node for node in nodes if node in eligible.by_id)
         return cls(here, len(set(nodes) - here - unmatched))
 
@@ -225,12 +227,15 @@ class Planner:
         self._runners = _running_nodes(view)
 
         eligible: dict[str, _EligibleNodes] = {}
+        by_selection: dict[tuple[str, bool], _EligibleNodes] = {}
         stops: dict[str, _Stops] = {}
         for daemon in spec.daemon:
-            if daemon.on not in eligible:
-                eligible[daemon.on] = _EligibleNodes.select(daemon.on, view)
+            selection = daemon.on, bool(daemon.secrets)
+            if selection not in by_selection:
+                by_selection[selection] = _EligibleNodes.select(daemon, view)
+            eligible[daemon.name] = by_selection[selection]
             if stopped.get(daemon.name) and not is_bound_to_node(daemon):
-                stops[daemon.name] = _Stops.of(daemon, view, eligible[daemon.on], stopped[daemon.name])
+                stops[daemon.name] = _Stops.of(daemon, view, eligible[daemon.name], stopped[daemon.name])
 
         placement = self._place_all(spec, me, eligible, view, stops)
         self._previous_top = {}
@@ -244,8 +249,7 @@ class Planner:
         view: Iterable[Candidate],
         stops: Mapping[str, _Stops],
     ) -> Plan:
-        """Places every daemon of the spec. `eligible` is keyed by selector, and `stops` by daemon name."""
-        own_selectors = {on for on, nodes in eligible.items() if me in nodes.ids}
+        """Places every daemon of the spec. `eligible` and `stops` are keyed by daemon name."""
         with_resources, held = self._place_with_resources(spec.daemon, eligible, view, stops)
         placement: dict[str, tuple[int, ...]] = {}
         here: dict[str, DaemonSpec] = {}
@@ -253,12 +257,12 @@ class Planner:
         shortfalls: list[Shortfall] = []
         for daemon in spec.daemon:
             stop = stops.get(daemon.name, _NO_STOPS)
-            nodes = eligible[daemon.on]
+            nodes = eligible[daemon.name]
             ids = with_resources[daemon.name] if daemon.resources else self.place(daemon, nodes, stop)
             placement[daemon.name] = ids
             if me in ids:
                 here[daemon.name] = daemon
-            elif daemon.on in own_selectors and me not in held.get(daemon.name, ()):
+            elif me in nodes.by_id and me not in held.get(daemon.name, ()):
                 outranked.add(daemon.name)
 
             wanted = wanted_count(daemon)
@@ -303,7 +307,7 @@ class Planner:
         self._rankings = {}
         for daemon in daemons:
             chosen = placement[daemon.name]
-            nodes = eligible[daemon.on]
+            nodes = eligible[daemon.name]
             count = stops.get(daemon.name, _NO_STOPS).available_slots(wanted_count(daemon))
             slots = len(nodes.ids) if count is None else count
             if len(chosen) == slots:
@@ -416,7 +420,7 @@ def _renew_reservations(
     evicted: list[tuple[DaemonSpec, Candidate]] = []
     for daemon in daemons:
         stop = stops.get(daemon.name, _NO_STOPS)
-        by_id = eligible[daemon.on].by_id
+        by_id = eligible[daemon.name].by_id
         count = stop.available_slots(wanted_count(daemon))
         holders = sorted({node for node in reserved_on.get(daemon.name, ()) if node in by_id} | stop.here)
         if count is not None and len(holders) > count:

@@ -59,9 +59,9 @@ class Term(msgspec.Struct, frozen=True):
                 actual_values = [] if actual is None else [actual]
         return any(matches_pattern(value, actual) for value in self.values for actual in actual_values)
 
-    def names(self, node: SelectableNode) -> bool:
+    def names(self, node: int, name: str) -> bool:
         """Returns True if this is a `node=` term that lists the node's exact name or id. Wildcards don't count."""
-        return self.key == "node" and not {node.name, id_text(node.id)}.isdisjoint(self.values)
+        return self.key == "node" and not {name, id_text(node)}.isdisjoint(self.values)
 
 
 class FilterTerm(Term, frozen=True):
@@ -97,10 +97,14 @@ class Selector(msgspec.Struct, frozen=True):
             term.key == "node" and len(term.values) == 1 and "*" not in term.values[0] for term in self.terms
         )
 
+    def names(self, node: int, name: str) -> bool:
+        """Returns True if a term lists the node by its exact id or name."""
+        return any(term.names(node, name) for term in self.terms)
+
     def matches(self, node: SelectableNode) -> bool:
         if node.kind == CONSOLE and not any(term.key in ("kind", "node") for term in self.terms):
             return False
-        if node.workstation and not any(term.names(node) for term in self.terms):
+        if node.workstation and not self.names(node.id, node.name):
             return False
         return all(term.matches(node) for term in self.terms)
 
@@ -149,7 +153,8 @@ def _read_filter(text: str) -> Selector | None:
         key = f"tag.{term.column}" if term.kind == "tag" else term.column.replace("name", "node")
         if term.negated:
             key = f"!{key}"  # Excluding some nodes doesn't ask for consoles or workstations.
-        values = tuple(locator.split_values(term.value)) if term.kind == "compare" else ()
+        is_exact = term.kind == "compare" and term.op == "="
+        values = tuple(locator.split_values(term.value)) if is_exact else ()
         return FilterTerm(key, values, lambda node: test(_FilterRow(node, (id_text(node.id),)), 0.0))
 
     def is_valid(term: locator.Term) -> bool:

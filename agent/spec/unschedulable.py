@@ -10,6 +10,7 @@ from collections.abc import Iterable, Mapping
 import msgspec
 
 from agent.spec.placement import Plan, wanted_count
+from agent.spec.secret_rights import may_use_secrets
 from agent.spec.selector import Selector, read_selector
 from agent.spec.spec_file import DaemonSpec, FleetSpec
 from discovery.wording import some_names
@@ -39,6 +40,7 @@ class NodeAvailability(msgspec.Struct, frozen=True):
     """True while the node is drained, in maintenance or being updated."""
     last_daemons: frozenset[str] | None = None
     """Daemons in the last report of an absent node; None if that isn't known here."""
+    lacks_secrets: bool = False
 
 
 class Unschedulable(msgspec.Struct, frozen=True):
@@ -100,10 +102,17 @@ def _expected_nodes(
     If the daemon manages an existing unit or container, nodes that aren't expected to have it are left out, unless that
     would leave none.
     """
-    matching = [node for node in view if selector.matches(node)]
+    matching = [_for_daemon(node, daemon) for node in view if selector.matches(node)]
     if not daemon.adopts:
         return matching
     return [node for node in matching if _may_have_service(node, daemon, placed)] or matching
+
+
+def _for_daemon(node: NodeAvailability, daemon: DaemonSpec) -> NodeAvailability:
+    """Returns the node as one that never runs the daemon if it may not hold the daemon's secrets."""
+    if node.runs_no_programs or may_use_secrets(daemon, node):
+        return node
+    return msgspec.structs.replace(node, obstacle="may not hold its secrets", runs_no_programs=True)
 
 
 def _may_have_service(node: NodeAvailability, daemon: DaemonSpec, placed: int) -> bool:
@@ -134,7 +143,10 @@ def daemons_missing_from(
     everywhere = {
         daemon.name
         for daemon in spec.daemon
-        if daemon.all and not daemon.adopts and read_selector(daemon.on).matches(lost)
+        if daemon.all
+        and not daemon.adopts
+        and read_selector(daemon.on).matches(lost)
+        and may_use_secrets(daemon, lost)
     }
     return everywhere | {
         missing.daemon for missing in unschedulable(spec, plan, view) if node in missing.absent

@@ -76,6 +76,8 @@ class CurrentSpec:
     """The reason why `spec` is None."""
     unconfirmed: UnconfirmedChange | None = None
     """The pending confirmation, if the spec was applied with `--confirm`."""
+    without_secrets: Container[str] = ()
+    """Ids of the nodes that were admitted without the right `secrets`."""
 
     def now_ms(self) -> int:
         """Returns the current time by the reporting node's clock."""
@@ -166,6 +168,7 @@ async def read_current(target: SpecTarget, timeout_s: float) -> CurrentSpec:
         at_ms = None if response["at_ms"] is None else int(response["at_ms"])
         keeps = _names_by_node(response.get("keeps"))
         running = _names_by_node(response.get("running"))
+        without_secrets = set(response.get("without_secrets") or ())
         stopped = {
             str(name): {int(node, 16): str(by) for node, by in nodes.items()}
             for name, nodes in (response.get("stopped") or {}).items()
@@ -201,6 +204,7 @@ async def read_current(target: SpecTarget, timeout_s: float) -> CurrentSpec:
         route="local" if target.target == target.client.id else None,
         unread=read_error,
         unconfirmed=unconfirmed if isinstance(unconfirmed, dict) else None,
+        without_secrets=without_secrets,
     )
 
 
@@ -250,6 +254,7 @@ def _candidate(row: ListedNode, current: CurrentSpec) -> Candidate | None:
         workstation=row.workstation is True,
         keeps=frozenset(current.keeps.get(row.id, ())),
         runs=frozenset(current.running.get(row.id, ())),
+        lacks_secrets=row.id in current.without_secrets,
         capacity=Capacity(
             None if cpu is None else round(cpu * 1000), None if memory is None else round(memory)
         ),
@@ -307,6 +312,7 @@ async def _route_warnings(target: SpecTarget, current: CurrentSpec, spec: FleetS
 
 def _coverage(target: SpecTarget, current: CurrentSpec, spec: FleetSpec) -> Iterator[str]:
     """Yields the hosts that alert rules and silence windows cover, and warnings about suspicious `on` selectors."""
+    from agent.spec import secret_rights
     from agent.spec.read_only_skips import skip_lines
     from agent.spec.rule_coverage import coverage_lines
     from agent.spec.selector import read_selector, space_warning
@@ -315,6 +321,7 @@ def _coverage(target: SpecTarget, current: CurrentSpec, spec: FleetSpec) -> Iter
     yield from coverage_lines(spec.alert, [row.data for row in target.rows])
     yield from skip_lines(spec, _candidates([row for row in target.rows if row.read_only], current))
     nodes = _candidates(target.rows, current)
+    yield from secret_rights.skip_lines(spec, nodes)
     for window in spec.silence:
         yield plan_line(window, nodes, current.now_ms())
     for entry in spec.host:

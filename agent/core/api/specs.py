@@ -56,6 +56,8 @@ class SpecResponse(TypedDict):
     wall_ms: int
     mesh: str
     name: str
+    without_secrets: NotRequired[list[str]]
+    """Ids of the nodes that were admitted without the right `secrets`."""
 
 
 class SpecTextRequest(TypedDict):
