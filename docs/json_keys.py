@@ -505,6 +505,19 @@ ANSWERS: dict[str, Answer] = {
             "expires_at_ms": "when the token expires",
             "open": "number of valid tokens",
             "node": "the node that admits the joining host",
+            "secrets": "false with `--no-secrets`",
+        },
+    ),
+    "admit": Answer(
+        "`qd admit`",
+        MANY,
+        {
+            **_common("mesh"),
+            "name": "the name that the node has given itself",
+            "id": "the node's id, which follows from its key",
+            "state": "`waiting`, `inherited` for an unsigned member from before an upgrade, or `admitted` by this command",
+            "kind": "the kind that the node reports, if known",
+            "addr": "the address from which the node has called, if known",
         },
     ),
     "forget --stolen": Answer(
@@ -516,7 +529,7 @@ ANSWERS: dict[str, Answer] = {
             "new_key": "file of your new admin key, if any",
             "revoked": "fingerprints of the keys that this command revoked",
             "hosts": "names of the hosts that got the new mesh key",
-            "left_out": "names of the nodes that missed the new mesh key",
+            "left_out": "names of the other nodes that were removed",
             "secrets": "names of the secrets to replace",
             "contacts": "names of the contacts to replace",
             "next_steps": "what remains to do",

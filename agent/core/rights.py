@@ -137,7 +137,8 @@ RIGHTS: dict[str, Right] = {
     # Signed ops are authorized by their signature, not by the login that delivers them.
     **_each(Right(ANYBODY, None), "hello", "challenge", "known_keys", "op"),
     **_each(Right(ANYBODY), "run", "run_resume", "copy", "confirm_change"),
-    **_each(Right(READERS), "invite", "artifact_put"),
+    **_each(Right(READERS), "invite", "inviter", "artifact_put"),
+    "join_keys": Right({OP}, ADMIN),
     **_each(Right(READERS, None), "holders"),
     # Lists, and each node's share of them.
     **{method: right for spec in LISTS.values() for method, right in _list_rights(spec).items()},
@@ -213,7 +214,7 @@ RIGHTS: dict[str, Right] = {
     "unsigned_nodes": Right(READERS),
     "own_waiting": Right(MEMBERS),
     "keyring": Right({MEMBER, NODE}),
-    **_each(Right({JOIN}), "admission", "join"),
+    **_each(Right({JOIN}), "admission", "join", "joined_access"),
 }
 
 
@@ -256,7 +257,7 @@ def max_role_for(verb: str) -> str:
 
     That setting caps the role of every operator on the host.
     """
-    # A mesh-wide op doesn't affect the host that commits it, and an invitation only concerns keys.
-    if VERBS[verb].mesh_wide or verb == "invite":
+    # A mesh-wide op doesn't affect the host that commits it.
+    if VERBS[verb].mesh_wide:
         return OBSERVE
     return max(VERBS[verb].role, OPERATE, key=ROLES.index)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import msgspec
 
 from agent.context.node_context import NodeContext
-from agent.mesh.access.invitation_rules import InvitationRules
 from agent.mesh.access.key_policy import has_admin
 from agent.mesh.access.member_gate import MemberGate
 from agent.mesh.access.version_checks import VersionChecks
@@ -21,6 +20,7 @@ from agent.node.gossip import Gossip
 from agent.node.network import Network
 from agent.process.event_log import wall_ms
 from agent.programs.node_chains import NodeChains
+from discovery.identity import id_text
 
 
 class Access(msgspec.Struct, frozen=True):
@@ -42,18 +42,19 @@ def make_access(
     imports.run()
     access.apply(own_records(context, access.access))
     gate = MemberGate(access, gossip.pool, network.router, fanout, network.access_sync.ask)
-    rules = InvitationRules(chains.authority, lambda: keys.ring, lambda: False)
 
     def has_signed(fingerprint: str) -> bool:
         return chains.admin.last_position(fingerprint) is not None
 
+    def require_admin(key: bytes) -> None:
+        chains.authority.require_roster_role(key, "admin", wall_ms(), "adding a host")
+
     invitations = Invitations(
-        mesh=context.mesh,
-        host_pub=context.identity.pub,
-        facts=context.journal,
+        node=id_text(context.id),
+        store=network.access_sync,
         addrs=network.advertised.external_addrs,
         bundles=JoinBundles(context, gossip.swim, keys, network.advertised.refresh, has_signed),
-        rules=rules,
+        require_admin=require_admin,
         emit=context.events.emit,
     )
 

@@ -143,7 +143,6 @@ class NodeHandlers:
             forwarder,
             processor=ops,
             authority=workload.chains.authority,
-            invitations=workload.access.invitations,
             duplicates=workload.chains.duplicates,
             access=workload.chains.access.own,
         )

@@ -12,24 +12,19 @@ from agent.context.node_context import NodeContext
 from agent.core.api.nodes import HELLO, Hello
 from agent.core.api.operations import (
     CHALLENGE,
-    INVITE,
     KNOWN_KEYS,
     OP,
     Challenge,
-    InviteResponse,
     KnownKeysRequest,
     KnownKeysResponse,
     OpRequest,
     OpResponse,
-    SignedMessage,
     TargetRequest,
 )
-from agent.core.ops.message import NAMESPACE, VERBS, peek_op
-from agent.core.rights import FORWARDERS, HOME
+from agent.core.ops.message import VERBS, peek_op
+from agent.core.rights import FORWARDERS
 from agent.mesh.access.authority import Authority
-from agent.mesh.access.authorization import verify_sshsig
 from agent.mesh.access.processor import OpProcessor
-from agent.mesh.admission.invitations import Invitations
 from agent.mesh.admission.node_access import NodeAccess
 from agent.mesh.network.duplicate_identity import DuplicateIdentity
 from agent.process.event_log import wall_ms
@@ -62,7 +57,6 @@ class OpMethods:
         *,
         processor: OpProcessor,
         authority: Authority,
-        invitations: Invitations,
         duplicates: DuplicateIdentity,
         access: NodeAccess,
     ) -> None:
@@ -71,7 +65,6 @@ class OpMethods:
         self._forwarder = forwarder
         self._processor = processor
         self._authority = authority
-        self._invitations = invitations
         self._duplicates = duplicates
         self._access = access
 
@@ -81,7 +74,6 @@ class OpMethods:
             **CHALLENGE.serve(self.challenge),
             **OP.serve(self.op),
             **KNOWN_KEYS.serve(self.known_keys),
-            **INVITE.serve(self.invite),
         }
 
     async def hello(self, link: Link, request: Empty) -> Hello:
@@ -153,32 +145,11 @@ class OpMethods:
         response, _ = await self._forwarder.call(target, KNOWN_KEYS, forwarded, CHALLENGE_TIMEOUT_S)
         return response
 
-    async def invite(self, link: Link, request: SignedMessage) -> InviteResponse:
-        """Runs a signed `invite` op, and returns a token with which one host can join.
-
-        Only the first caller to submit the op gets a token, because others can later read the op from the admin chain.
-        """
-        result = await self._processor.submit(
-            request["message"], request["signature"], link.login, link.addr[0]
-        )
-        if result["result"] != "done":
-            raise Refused(str(result["code"]), f"invite: {result['reason']} ({result['code']})")
-        by = "this machine" if link.login.kind == HOME else link.login.fingerprint
-        author = verify_sshsig(request["message"], request["signature"], NAMESPACE).blob
-        token = await self._invitations.claim_token(str(result["op_id"]), by, author)
-        return {**token, "op_id": result["op_id"]}
-
     async def op(self, link: Link, request: OpRequest) -> OpResponse:
         """Authorizes and runs an op that targets this node, or forwards the signed message to its target."""
         started = time.monotonic()
         message = request["message"]
         _, verb = peek_op(message)
-        if verb == "invite":
-            raise Refused(
-                "unsupported",
-                "invite: a node gives the token only to a client that connects to it directly; see "
-                "`qd invite`",
-            )
         if verb is not None and VERBS[verb].own_method:
             raise Refused("unsupported", f"{verb}: this method doesn't accept it; use `qd {verb}`")
         target = await self._forwarder.resolve_target(link, request["target"])

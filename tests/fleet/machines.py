@@ -13,8 +13,13 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+from msgspec.structs import replace
+
+from agent.chain.admin.access_record import signed_record
 from agent.core.api.nodes import HELLO
 from agent.core.lists.nodes import decode_node
+from agent.mesh.admission.access_exchange import to_wire_records
+from agent.mesh.admission.access_file import AccessFile
 from agent.mesh.admission.bootstrap import add_operator, create_mesh, join_mesh
 from agent.mesh.admission.keyring import KeyFile
 from agent.process.event_log import wall_ms
@@ -112,9 +117,9 @@ class Site:
         """Creates the hosts of a mesh as `qd deploy` does, without ssh and systemd."""
         create_mesh(self.desk.files, mesh, "desk")
         hosts: list[Machine] = []
-        for name in names:
-            host = self.enrol(name, mesh)
-            host.start_node(name, *flags, peers=[earlier.own for earlier in hosts], mesh=mesh)
+        for host in [self.enrol(name, mesh) for name in names]:
+            AccessFile(host.files, mesh).add(AccessFile(self.desk.files, mesh).read().records)
+            host.start_node(host.name, *flags, peers=[earlier.own for earlier in hosts], mesh=mesh)
             hosts.append(host)
         wait_for_members(*(host.own for host in hosts))
         for host in hosts:
@@ -122,14 +127,24 @@ class Site:
             self.remember(host.own)
         return hosts
 
-    def enrol(self, name: str, mesh: str = MESH) -> Machine:
-        """Returns a new machine that has the desk's keys of the mesh."""
+    def enrol(self, name: str, mesh: str = MESH, *, secrets: bool = True, admitted: bool = True) -> Machine:
+        """Returns a new machine that has the desk's keys of the mesh. The desk admits the node of the machine's name."""
         machine = self.machine(name)
         machine.files.config.mkdir(parents=True, mode=0o700)
         key = make_identity(machine.key, f"root@{name}")
         add_operator(machine.files, openssh_line(key.pub), "admin", f"root@{name}")
-        join_mesh(machine.files, mesh, local_join_bundle(self.desk.files, mesh), [])
+        if admitted:
+            self.admit(machine, name, mesh, secrets=secrets)
+        records = to_wire_records(AccessFile(self.desk.files, mesh).read().records)
+        join_mesh(machine.files, mesh, replace(local_join_bundle(self.desk.files, mesh), access=records), [])
         return machine
+
+    def admit(self, machine: Machine, node: str, mesh: str = MESH, *, secrets: bool = True) -> None:
+        """Creates the key of a node on a machine, and stores its admission at the desk."""
+        key = make_identity(machine.files.node_dir(mesh, node) / "identity_ed25519", node)
+        fields = {"nodes": [{"pub": key.pub, "name": node, "secrets": secrets}]}
+        record = signed_record(read_identity(self.desk.key, "key"), "admit", mesh, fields, wall_ms())
+        assert AccessFile(self.desk.files, mesh).add([record]).added
 
     def remember(self, agent: Agent) -> None:
         """Adds a host to the desk's known hosts and seeds."""

@@ -15,7 +15,8 @@ from typing import Any
 import msgspec
 import pytest
 
-from agent.mesh.admission.invitations import decode_token, encode_token
+from agent.mesh.admission.access_file import AccessFile
+from agent.mesh.admission.invitation_token import decode_token, encode_token
 from agent.mesh.admission.keyring import KeyFile
 from agent.process.home import Home
 from discovery.identity import Identity
@@ -68,7 +69,7 @@ def test_invited_host_joins_and_its_node_finds_the_mesh(fleet: Fleet, other: Fle
     c = other.agent("c", *NO_TIMER).start()
     fleet.converged([a, b, c])
     assert set(other.rows(c)) == {"a", "b", "c"}
-    assert a.wait("admission.invited")["by"] == "this machine"
+    assert a.wait("admission.invited")["op_id"] == given["op_id"]
     assert a.wait("admission.joined")["key"] == a.of("admission.invited")[0]["key"]
     again = other.qd("join", given["token"])
     assert again.returncode == 0 and "nothing changed" in again.stdout
@@ -147,11 +148,43 @@ def test_operator_below_admin_may_neither_invite_nor_rotate(fleet: Fleet, tmp_pa
     assert_refused(fleet.qd("rotate-key", "--operator-key", str(key)), 4, "admin")
     assert key_generation(fleet.home) == 0
     add_operator(fleet, f'environment="QD_ROLE=admin" {key.with_suffix(".pub").read_text()}', alone=True)
-    given = wait_until(
-        lambda: (d := fleet.qd("invite", *outside, home=tmp_path / "elsewhere")).returncode == 0 and d,
-        "the admin is known",
+    wait_until(
+        lambda: "here_alone" in fleet.qd("invite", *outside, home=tmp_path / "elsewhere").stderr,
+        "an admin of one host may not invite either",
     )
-    assert decode_token(given.stdout).mesh == "alpha"
+    fleet.qd_json("operators", "grant", str(key.with_suffix(".pub")), "--role", "admin")
+    assert decode_token(fleet.qd("invite", *outside, home=tmp_path / "elsewhere").stdout).mesh == "alpha"
+
+
+def test_invited_host_without_secrets_takes_the_name_of_a_dead_host(fleet: Fleet, other: Fleet) -> None:
+    a, b = fleet.boot("a", "b", flags=NO_TIMER)
+    b.stop()
+    other.qd_json("join", invite_token(fleet, "--no-secrets"))
+    new = other.agent("b", *NO_TIMER).start()
+    fleet.converged([a, new])
+    members = AccessFile(Home.open(other.home), "alpha").read().state.members
+    assert not members[other.entry(new).id].secrets
+
+
+def test_second_agent_and_rekeyed_agent_wait_until_they_are_admitted(fleet: Fleet, other: Fleet) -> None:
+    (a,) = fleet.boot("a", flags=NO_TIMER)
+    other.qd_json("join", invite_token(fleet, "--no-secrets"))
+    b = other.agent("b", *NO_TIMER).start()
+    fleet.converged([a, b])
+    b.stop()
+    assert "qd admit" in other.qd("rekey", "b").stderr
+    b.start()
+    c = other.agent("c", *NO_TIMER).start()
+
+    def waiting() -> dict[str, str]:
+        return {row["name"]: row["state"] for row in fleet.qd_json("admit")}
+
+    wait_until(lambda: waiting() == {"b": "waiting", "c": "waiting"}, lambda: f"both wait: {waiting()}")
+    assert_refused(fleet.qd("admit", "d"), 2, "no such node")
+    assert "without secrets" in fleet.qd("admit", "b").stdout
+    assert "with all secrets" in fleet.qd("admit", "c").stdout
+    fleet.converged([a, b, c])
+    assert waiting() == {}
 
 
 # --- operators by certificate

@@ -13,7 +13,6 @@ from pathlib import Path
 import pytest
 
 from agent.chain.journal.journal import FACTS_KEPT_ON_REKEY, HANDOVER, TAKEN_ON, read_facts
-from agent.mesh.admission.invitations import INVITATIONS_FACT
 from agent.mesh.federation.federation import EPOCH_KEY
 from agent.mesh.federation.known_meshes import PINS_KEY
 from agent.mesh.inventory.inventory import NAME_FACT_PREFIX
@@ -31,7 +30,6 @@ ODD_FACTS = (
     HANDOVER,
     TAKEN_ON,
     TRIAL,
-    INVITATIONS_FACT,
     EPOCH_KEY,
     PINS_KEY,
     f"{NAME_FACT_PREFIX}x",

@@ -231,7 +231,7 @@ def test_image_of_the_latest_release_is_replaced_by_todays(operator: Operator, n
     assert (after["id"], after["level"]) == (before["id"], before["level"])
 
 
-def test_new_invitation_rejoins_after_a_missed_key_rotation(operator: Operator, nas: ImageHost) -> None:
+def test_new_invitation_keeps_the_identity_of_a_member(operator: Operator, nas: ImageHost) -> None:
     before = node(operator, nas)
     nas.output("stop quarterdeck")
     operator.output("qd rotate-key --retire 1s --yes")

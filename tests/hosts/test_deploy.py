@@ -171,7 +171,7 @@ def test_user_without_root_has_an_agent_of_his_own(operator: Operator, hosts: li
     )
 
 
-def test_advice_for_a_damaged_node_key_works_on_its_host(hosts: list[NspawnHost]) -> None:
+def test_advice_for_a_damaged_node_key_works_on_its_host(operator: Operator, hosts: list[NspawnHost]) -> None:
     host = hosts[2]
     host.output(
         "systemctl stop quarterdeck; truncate -s 0 /var/lib/quarterdeck/state/lab/web-3/identity_ed25519"
@@ -183,6 +183,8 @@ def test_advice_for_a_damaged_node_key_works_on_its_host(hosts: list[NspawnHost]
         and "qd agent" not in advice
     )
     host.output("qd rekey web-3 && systemctl start quarterdeck")
+    wait_until(lambda: "waiting" in operator.output("qd admit"), "the new key waits", 60)
+    operator.output("qd admit web-3")
     wait_until(lambda: "web-1" in host.ssh("qd nodes").stdout, "it is in the mesh again", 60)
 
 

@@ -385,7 +385,15 @@ def test_host_becomes_read_only_and_returns_to_root(
     assert hosts[2].output(agent_user).strip() == "quarterdeck"
     assert operator.qd("run", "db-1", "--", "true").returncode == 4
     assert "Accepted publickey" in operator.output("qd logs db-1/ssh")
+    count_secrets = "ls /var/lib/quarterdeck/state/lab/*/secrets | wc -l"
+
+    def holds_all_secrets() -> bool:
+        return hosts[2].output(count_secrets) == hosts[0].output(count_secrets)
+
+    wait_until(lambda: not holds_all_secrets(), "it has deleted the secrets that it doesn't need", 60)
     user.types("qd deploy root@nas --no-read-only", nas="db-1")
+    operator.output("qd deploy root@db-1 --secrets")
+    wait_until(holds_all_secrets, "it has all secrets again", 120)
     assert hosts[2].output(agent_user).strip() == "root"
     assert operator.qd("run", "db-1", "--", "true").returncode == 0
 
@@ -441,18 +449,26 @@ def test_each_host_accepts_its_own_key_and_no_other_hosts(user: User, operator: 
     assert host_keys == {(name, f"root@{name}") for name in HOSTS}
 
 
-def test_stolen_host_is_locked_out_and_an_offline_host_is_readmitted(
+def test_host_with_a_new_key_waits_until_it_is_admitted(operator: Operator, hosts: list[NspawnHost]) -> None:
+    hosts[1].output("systemctl stop quarterdeck && qd rekey web-2 && systemctl start quarterdeck")
+    (waiting,) = wait_until(lambda: operator.ask("admit"), "web-2 waits", 60)
+    assert (waiting["name"], waiting["state"]) == ("web-2", "waiting")
+    operator.output("qd admit web-2")
+    wait_until(lambda: operator.sees(*HOSTS), "all are in service", 60)
+    assert operator.ask("admit") == []
+
+
+def test_stolen_host_is_locked_out_and_an_offline_host_returns(
     user: User, operator: Operator, hosts: list[NspawnHost]
 ) -> None:
     stolen, offline = hosts[1:]
     offline.output("systemctl stop quarterdeck")
     wait_until(lambda: not operator.sees("db-1"), "db-1 is missed", 60)
-    assert "run `qd deploy db-1`" in user.types("qd forget web-2 --stolen")
+    user.types("qd forget web-2 --stolen")
     offline.output("systemctl start quarterdeck")
 
     assert "locked out as stolen" in operator.deploy("root@web-2")[0]["reason"]
-    operator.output("qd deploy root@db-1")
-    assert operator.sees("web-1", "db-1")
+    wait_until(lambda: operator.sees("web-1", "db-1"), "db-1 returns by itself", 120)
     mesh_key = "head -n 1 /var/lib/quarterdeck/config/meshes/lab/mesh.key"
     assert hosts[0].output(mesh_key) == offline.output(mesh_key) != stolen.output(mesh_key)
 

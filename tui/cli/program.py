@@ -16,6 +16,7 @@ from tui.exit_codes import USAGE, Fail
 
 COMMANDS: dict[str, tuple[str, str]] = {
     "ack": ("tui.cli.commands.alerting.alerts:ack", "Acknowledge alerts to stop their reminders."),
+    "admit": ("tui.cli.commands.access.admit:admit", "List the nodes that wait for admission, or admit one."),
     "agent": ("agent.node.command:agent", "Run a node in the foreground."),
     "alerts": ("tui.cli.commands.alerting.alerts:alerts", "List alerts, their age and who was notified."),
     "append": ("tui.cli.commands.storage.records:append", "Append a record to a chain (a replicated log)."),
@@ -117,12 +118,12 @@ COMMANDS: dict[str, tuple[str, str]] = {
         "tui.cli.commands.operate.node_ops:invalidate_placement",
         "Choose new nodes for the copies that a node manages.",
     ),
-    "invite": ("tui.cli.commands.access.admission:invite", "Print a token that lets another host join."),
+    "invite": ("tui.cli.commands.access.invite:invite", "Print a token that lets another host join."),
     "jobs": (
         "tui.cli.commands.operate.jobs:jobs",
         "List, pause and cancel jobs of `patch`, `reboot` and `run --rolling`.",
     ),
-    "join": ("tui.cli.commands.access.admission:join", "Join a mesh with a token."),
+    "join": ("tui.cli.commands.access.invite:join", "Join a mesh with a token."),
     "kill": ("tui.cli.commands.operate.node_ops:kill", "Stop the agents of nodes."),
     "logs": ("tui.cli.commands.monitor.logs:logs", "Show the log of a service, a container or a node."),
     "maintenance": (
@@ -243,7 +244,7 @@ SECTIONS: dict[str, tuple[str, ...]] = {
         "restart-daemons",
     ),
     "Configuration": ("apply", "edit", "specs", "config", "secrets"),
-    "Keys and permissions": ("operators", "rotate-key", "rekey"),
+    "Keys and permissions": ("operators", "admit", "rotate-key", "rekey"),
     "Manual setup": ("init", "invite", "join", "agent", "spawn"),
     "Advanced": (
         *("chains", "put", "get", "append", "tail"),

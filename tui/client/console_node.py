@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 from agent.process.home import Home
 from agent.process.home.spawn import last_log_line, run_entry_of, shared_options, start_node
 from discovery.error_log import log_and_ignore
-from discovery.errors import Unreachable
+from discovery.errors import LocalError, Unreachable
 
 if TYPE_CHECKING:
     from tui.client.client import Client
@@ -107,6 +107,27 @@ class ConsoleNode:
         if process.returncode == 0:
             with log_and_ignore(logger, "deleting the console node's log", OSError):
                 self.log.unlink()
+
+
+def can_join(home: Home, mesh: str) -> bool:
+    """Returns True if a console node would be a member of `mesh`, and would accept its hosts.
+
+    The node signs its own admission with the folder's operator key, which must be an admin. It accepts only the members in
+    the folder's access set, which has none of an upgraded mesh until they are deployed.
+    """
+    from agent.mesh.admission.access_file import AccessFile
+    from agent.process.event_log import wall_ms
+    from agent.process.home.own_keys import key_fingerprint
+    from tui.keys.known_hosts import KnownHosts
+
+    with log_and_ignore(logger, "reading the access set", LocalError):
+        access = AccessFile(home, mesh).read()
+        members = access.state.members
+        hosts = KnownHosts(home).of(mesh)
+        has_joined = not hosts and home.mesh_seeds_file(mesh).exists()
+        knows_hosts = bool(members) if has_joined else all(host.id in members for host in hosts)
+        return knows_hosts and access.is_admin(key_fingerprint(home.operator_key_file) or "", wall_ms())
+    return False
 
 
 def start_console_nodes(home: Home, meshes: Sequence[str]) -> list[ConsoleNode]:

@@ -2,7 +2,7 @@
 
 If this machine has stored hosts of a mesh, the console logs in to one of them, as a command does. With a single mesh,
 the console also joins as a node, to show other operators that it is open. In a mesh without stored hosts, the console's
-own node supplies the data.
+own node supplies the data. The console starts no node that the mesh wouldn't admit.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from agent.process.home import Home
 from agent.process.linux import IS_LINUX
-from tui.client.console_node import ConsoleNode, start_console_nodes, stop_console_nodes
+from tui.client.console_node import ConsoleNode, can_join, start_console_nodes, stop_console_nodes
 
 if TYPE_CHECKING:
     from tui.client.client import Client
@@ -36,11 +36,15 @@ class ConsoleSource:
         self._operator_key = operator_key
         self._known_meshes = known_meshes
         self._may_join = IS_LINUX
-        self._own_meshes = [mesh for mesh in own_meshes if mesh not in known_meshes]
+        self._own_meshes = [mesh for mesh in own_meshes if mesh not in known_meshes and can_join(home, mesh)]
         self._nodes: list[ConsoleNode] = []
         self._presence_node: ConsoleNode | None = None
         """The node that only shows other operators that this console is open, while a remote host supplies the
         data."""
+
+    @property
+    def has_meshes(self) -> bool:
+        return bool(self._own_meshes or self._known_meshes)
 
     def start(self) -> None:
         """Starts the console's own nodes without waiting for them, so that they join while the screen loads."""
@@ -68,7 +72,9 @@ class ConsoleSource:
         # A node trusts all meshes whose keys are in its home. If it became its mesh's publisher, it would disclose
         # that mesh's hosts to all of them.
         is_only_mesh = self._home.meshes() == [client.mesh] and client.mesh in self._known_meshes
-        should_join = self._may_join and is_only_mesh and not client.through
+        should_join = (
+            self._may_join and is_only_mesh and not client.through and can_join(self._home, client.mesh)
+        )
         logger.debug("mesh %s: the console joins as a node: %s", client.mesh, should_join)
         if should_join and self._presence_node is None:
             self._presence_node = ConsoleNode(self._home, client.mesh)

@@ -9,7 +9,7 @@ import subprocess
 import sys
 from collections.abc import Sequence
 
-from agent.mesh.admission.invitations import decode_token
+from agent.mesh.admission.invitation_token import decode_token
 from agent.process.home import Home, write_private
 from agent.process.home.other_agents import option_value, other_agents
 from agent.process.system.os_info import host_name

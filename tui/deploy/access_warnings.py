@@ -14,7 +14,7 @@ from agent.process.event_log import wall_ms
 from discovery.sshkey import blob_of
 from discovery.wording import some_names
 from tui.deploy.lost_access import AccessChange, own_key, predict_access
-from tui.deploy.mesh_survey import MeshSurvey
+from tui.deploy.mesh_view import MeshView
 from tui.deploy.old_hosts import is_too_old
 from tui.deploy.operator_commands import operators_command
 from tui.deploy.planned_host import PlannedHost
@@ -27,19 +27,17 @@ logger = logging.getLogger(__name__)
 KeyOnHosts = tuple[Line, list[str]]
 
 
-async def check_access(scope: Scope, mesh: str, plans: Sequence[PlannedHost], survey: MeshSurvey) -> None:
+async def check_access(scope: Scope, mesh: str, plans: Sequence[PlannedHost], view: MeshView | None) -> None:
     """Prints the operator keys that lose access through the planned upgrades.
 
     Raises Fail if the key of the operator who runs this command may be among them.
     """
     own_keys = [own_key(plan.host.installed["operators"]) for plan in plans]
     host_keys = set(filter(None, own_keys))
-    if survey.current is not None:
-        host_keys.update(survey.current.own_keys.values())
+    if view is not None:
+        host_keys.update(view.own_keys.values())
     changes = {
-        plan.settings.name: predict_access(
-            plan.host.installed["operators"], survey.current, host_keys, wall_ms()
-        )
+        plan.settings.name: predict_access(plan.host.installed["operators"], view, host_keys, wall_ms())
         for plan in plans
         if is_too_old(plan.host)
     }
@@ -47,7 +45,7 @@ async def check_access(scope: Scope, mesh: str, plans: Sequence[PlannedHost], su
     undecided = _by_key({name: change.undecided() for name, change in changes.items()})
     logger.debug("%d keys lose access, and %d are undecided", len(lost), len(undecided))
     if lost:
-        _print_lost_keys(scope, mesh, lost, host_keys, {host.name for host in survey.hosts})
+        _print_lost_keys(scope, mesh, lost, host_keys, {host.name for host in (view.hosts if view else ())})
     for line, names in undecided:
         print_notice(
             f"{line.comment} may have been copied to {some_names(names)}; it keeps the role {line.role} there for now, "
@@ -121,17 +119,16 @@ async def _require_signer_access(scope: Scope, mesh: str, changes: Mapping[str, 
     )
 
 
-def warn_of_former_keys(scope: Scope, plan: PlannedHost, node: str, survey: MeshSurvey) -> None:
+def warn_of_former_keys(scope: Scope, plan: PlannedHost, node: str, view: MeshView | None) -> None:
     """Warns if the newly deployed `node` replaces an old node whose operator key still has access."""
-    current = survey.current
-    if current is None:
+    if view is None:
         return
     for former in plan.former:
-        fingerprint = current.own_keys.get(former.id)
+        fingerprint = view.own_keys.get(former.id)
         is_still_own_key = fingerprint == own_key(plan.host.installed["operators"])
         if former.id != node and not is_still_own_key:
             name = f"the former {former.name}"
-            warn_of_leftover_key(scope, plan.settings.mesh, name, fingerprint, current.keys, {former.id})
+            warn_of_leftover_key(scope, plan.settings.mesh, name, fingerprint, view.keys, {former.id})
 
 
 def warn_of_leftover_key(

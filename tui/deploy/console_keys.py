@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import shlex
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 from tui.deploy.login_key import LoginKey, shown
 from tui.deploy.membership import MeshMembership
@@ -47,8 +47,10 @@ class ConsoleKeys:
         for fingerprint in await self._membership.operators():
             self._keys.pop(fingerprint, None)
 
-    def ask(self) -> None:
-        """Asks the user, in a single prompt, whether the collected ssh keys should get console access."""
+    def ask(self, listed: Collection[str] = ()) -> None:
+        """Asks in a single prompt whether the collected ssh keys, except the `listed` ones, should get console access."""
+        for fingerprint in listed:
+            self._keys.pop(fingerprint, None)
         if self._keys:
             names = " and ".join(key.label for key in self._keys.values())
             noun = "key" if len(self._keys) == 1 else "keys"

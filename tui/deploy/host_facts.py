@@ -108,6 +108,7 @@ class OperatorFiles(TypedDict):
     own_key: str
     """The public half of the host's own operator key."""
     genesis: str
+    access: str
 
 
 class Installed(TypedDict):
@@ -135,8 +136,8 @@ class Installed(TypedDict):
     """Hash of the installed third-party libraries; empty if it isn't known."""
     others: list[OtherAgent]
     operators: OperatorFiles
-    key_generation: int | None
-    """Generation of the mesh key; None if the file is missing."""
+    node_key: str
+    """The public key in the node's folder, in OpenSSH format; empty if there is none."""
     read_only: bool
     drop_in: str
     """The text of the drop-in that makes the agent read-only."""

@@ -39,11 +39,13 @@ class Order(Record, total=False):
     """The mode to switch to; None keeps the host's mode."""
     drop_in: str
     """The text of the unit's drop-in, in case the agent is or becomes read-only."""
-    genesis: str
-    """The mesh's first operators according to the operator's machine, for a host that returns to root."""
+    trusted: str
+    """A `reclaim_home.TrustedAccess` in JSON, for a host that returns to root."""
     damaged: list[str]
-    outdated: bool
+    replaces_key: bool
     """True if the host's mesh key has to be replaced, whatever its generation."""
+    node: str
+    """Id of the node that has just been admitted."""
     attempt: str
     """Idempotency key for starting a version: a request with the same key only returns the stored result."""
 

@@ -48,6 +48,9 @@ class HostTask:
         self.end("failed", step=self.step, reason=reason)
         self.report(f"failed at {self.step}")
 
+    def fail_with(self, error: QuarterdeckError) -> None:
+        self.fail(str(error), FAILED if isinstance(error, LocalError) else status_of(error))
+
     async def guarded(self, work: Awaitable[T]) -> T | None:
         """Awaits `work` and returns its result. On an error, marks only this host as failed and returns None."""
         from tui.deploy.ssh_login import HostError
@@ -62,7 +65,7 @@ class HostTask:
             else:
                 self.fail(str(error))
         except QuarterdeckError as error:
-            self.fail(str(error), FAILED if isinstance(error, LocalError) else status_of(error))
+            self.fail_with(error)
         return None
 
 

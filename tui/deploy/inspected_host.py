@@ -7,6 +7,9 @@ import re
 from functools import partial
 
 from agent.process.system.folder_owner import AGENT_USER
+from discovery.error_log import log_and_ignore
+from discovery.errors import QuarterdeckError
+from discovery.identity import id_text, node_id, openssh_pub
 from tui.deploy.connected_host import GIVE_PASSWORD, ConnectedHost
 from tui.deploy.host_facts import Installed, OtherAgent, Record, version_number
 from tui.deploy.host_scripts import unpack_script
@@ -127,6 +130,17 @@ class InspectedHost(ConnectedHost):
         return row["id"] if row and not self.installed.get("copy") else None
 
     @property
+    def key_id(self) -> str | None:
+        """Returns the id with which the agent runs or would start, also after `qd rekey`. None if its key is lost."""
+        row = self.installed["row"]
+        if row:
+            return row["id"]
+        with log_and_ignore(logger, "reading the host's node key", QuarterdeckError, ValueError):
+            pub = openssh_pub(self.installed["node_key"])
+            return id_text(node_id(pub)) if pub else None
+        return None
+
+    @property
     def original(self) -> str | None:
         """Returns the id of the node that this host was cloned from, if the mesh refused the duplicate key."""
         row = (self.record or {}).get("row")
@@ -240,8 +254,8 @@ def _installed_from_facts(host: ConnectedHost) -> Installed:
         "damaged": "",
         "libraries": "",
         "others": [],
-        "operators": {"authorized": "", "own_key": "", "genesis": ""},
-        "key_generation": None,
+        "operators": {"authorized": "", "own_key": "", "genesis": "", "access": ""},
+        "node_key": "",
         "read_only": not host.place.user and host.facts.get("read_only", False),
         "drop_in": "",
         "conversion_obstacle": "",

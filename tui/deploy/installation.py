@@ -10,7 +10,6 @@ import fcntl
 import itertools
 import json
 import os
-import re
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, TypedDict, cast
@@ -231,19 +230,17 @@ class Installation:
                 "authorized": read_text(config / "authorized_operators"),
                 "own_key": read_text(config / "operator_ed25519.pub"),
                 "genesis": read_text(config / "meshes" / mesh / "genesis_operators"),
+                "access": read_text(config / "meshes" / mesh / "access.json"),
             }
 
     def mesh_key_file(self, mesh: str) -> Path:
         return self.home / "config" / "meshes" / mesh / "mesh.key"
 
-    def key_generation(self, mesh: str) -> int | None:
-        """Returns the generation (rotation counter) of the mesh key on this host; None if there is no key."""
+    def node_key(self, record: Record) -> str:
+        """Returns the public key of the deployed node in OpenSSH format; an empty string if the key is lost."""
+        key_file = self.home / "state" / record["mesh"] / record["name"] / "identity_ed25519"
         with self.as_owner():
-            text = read_text(self.mesh_key_file(mesh))
-        if not text:
-            return None
-        found = re.search(r"^generation (\d+)$", text, re.MULTILINE)
-        return int(found[1]) if found else 0
+            return read_text(key_file.with_suffix(".pub")) if read_text(key_file) else ""
 
     def copy_marks(self) -> list[Path]:
         """Returns the marker files that keep an agent from rejoining after the mesh refused it for a duplicate key."""

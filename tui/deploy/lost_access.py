@@ -17,7 +17,7 @@ from agent.mesh.access.key_policy import AcceptedKeys, accepted_keys, has_admin
 from agent.migrations.copied_lines import KnownCopies, find_copied
 from discovery.errors import LocalError
 from tui.deploy.host_facts import OperatorFiles
-from tui.deploy.partitions import Partition
+from tui.deploy.mesh_view import MeshView
 
 logger = logging.getLogger(__name__)
 
@@ -67,7 +67,7 @@ def own_key(files: OperatorFiles) -> str | None:
 
 
 def predict_access(
-    files: OperatorFiles, mesh: Partition | None, host_keys: Collection[str], now_ms: int
+    files: OperatorFiles, mesh: MeshView | None, host_keys: Collection[str], now_ms: int
 ) -> AccessChange:
     """Predicts which operator keys one host accepts before and after its upgrade.
 

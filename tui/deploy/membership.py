@@ -1,4 +1,4 @@
-"""The mesh side of `qd deploy` and `qd undeploy`: connects to an agent, admits hosts, and drains and removes nodes."""
+"""The mesh side of `qd deploy` and `qd undeploy`: connects to an agent, waits for nodes, and drains and removes nodes."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ import base64
 import logging
 import socket
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from functools import partial
 from typing import Literal
 
 import msgspec
@@ -21,12 +20,13 @@ from agent.core.lists.nodes import ListedNode
 from agent.core.lists.operators import OPERATORS, ListedOperator
 from agent.core.quantities import YEAR_MS
 from agent.core.settings.option_parsers import host_port
-from agent.mesh.admission.bootstrap import create_mesh, read_seeds
-from agent.mesh.admission.genesis_file import check_first_keys, trusted_first_keys
+from agent.mesh.admission.bootstrap import read_seeds
 from agent.process.home import write_private
 from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError, Refused, Unreachable
 from discovery.member import Addr, addr_text
+from discovery.versions import runs_this_version
+from tui.client.access_sync import has_access_set
 from tui.client.all_nodes import list_all_nodes, resolve_missing
 from tui.client.any_host import HostsUnreachable, attach_any
 from tui.client.client import Client
@@ -36,11 +36,10 @@ from tui.client.nearby_agents import attach_nearby, forget_host
 from tui.client.openssh import with_absolute_path
 from tui.deploy.host_facts import NodeRow
 from tui.deploy.inspected_host import InspectedHost
-from tui.deploy.mesh_survey import MeshSurvey, survey_mesh
+from tui.deploy.mesh_view import MeshView, read_view
 from tui.deploy.replica_handover import chains_lost, replica_targets, replicas_moved
 from tui.keys.known_agents import KnownAgents
 from tui.keys.known_hosts import KnownHost, KnownHosts, SshLogin
-from tui.ops.mesh_keys import fetch_join_bundle, local_join_bundle, update_own_keys
 from tui.ops.op_result import SUCCESS_RESULTS, OpResult
 from tui.ops.scope import Scope, print_notice
 
@@ -58,20 +57,21 @@ class MeshMembership:
     """Adds nodes to a mesh and removes them, through any agent of the mesh that accepts the operator's key."""
 
     def __init__(self, scope: Scope, mesh: str) -> None:
-        self._scope = scope
+        self.scope = scope
         self.mesh = mesh
         self._client: Client | None = None
+        self._replaced_clients: list[Client] = []
+        """Earlier connections, which a concurrent step may still use."""
         self._connect_lock = asyncio.Lock()
         self._running: dict[str, KnownHost] = {}
         """The hosts being deployed or removed whose agent is running, by node name."""
         self._avoided: set[str] = set()
         """Ids of the nodes that must not supply keys or state, until they are repaired."""
-        self._deployed_ids: set[str] = set()
-        """Ids of the nodes that the hosts being deployed had before this command."""
-        self._survey = MeshSurvey()
+        self._isolated: set[str] = set()
+        """Ids of the nodes that saw no other node before this command. They are asked only if no other one responds."""
+        self._listed_hosts: Sequence[KnownHost] = ()
         self._is_unreachable = False
         """True if no agent responded and none was started since, so further connection attempts are skipped."""
-        self._bundle: asyncio.Task[bytes] | None = None
         self._is_ending = False
         """True if this command removes the mesh's last hosts. Any other locally stored host has left earlier."""
         self.is_apart = False
@@ -80,8 +80,8 @@ class MeshMembership:
         """The error of the last attempt to connect to the mesh's known hosts; None on success or without known hosts."""
 
     async def close(self) -> None:
-        if self._client is not None:
-            await self._client.close()
+        for client in filter(None, (self._client, *self._replaced_clients)):
+            await client.close()
 
     async def find(self) -> Client | None:
         """Returns a client for an agent of the mesh, connecting if necessary. Returns None if no agent responds."""
@@ -107,8 +107,8 @@ class MeshMembership:
         Prefers an agent on this machine. If that agent is a workstation or console node that reaches no server, tries
         the remote hosts first.
         """
-        home = self._scope.home
-        key = self._scope.operator_key
+        home = self.scope.home
+        key = self.scope.operator_key
         self.failure = None
         own: Client | None = None
         host: Client | None
@@ -123,10 +123,9 @@ class MeshMembership:
         try:
             hosts = self._hosts()
             if hosts:
-                # The responding host may not know the nodes that this command has just started.
-                host = await attach_any(home, hosts, key, {self.mesh}, has_partial_view=bool(self._running))
+                host = await self._attach_connected_first(hosts)
             elif self._avoided:
-                logger.debug("mesh %s: all known hosts are outdated or damaged", self.mesh)
+                logger.debug("mesh %s: all known hosts need a repair", self.mesh)
                 host = None
             else:
                 host = await attach_nearby(home, self.mesh, key, print_notice)
@@ -137,44 +136,68 @@ class MeshMembership:
             await own.close()
         return host or own
 
-    def _hosts(self) -> list[KnownHost]:
-        """Returns the hosts to try when connecting to the mesh, except those with outdated or damaged keys.
+    async def _attach_connected_first(self, hosts: Sequence[KnownHost]) -> Client:
+        """Connects to one of `hosts`. An isolated host comes last, because it may have missed a lock-out."""
+        connected = [host for host in hosts if host.id not in self._isolated]
+        if 0 < len(connected) < len(hosts):
+            with log_and_ignore(logger, "connecting to a host that has peers", HostsUnreachable):
+                return await self._attach_in_mesh(connected)
+            hosts = [host for host in hosts if host.id in self._isolated]
+        return await self._attach_in_mesh(hosts)
 
-        The hosts come from the locally stored list, from this deployment, and from `survey`. A host being deployed
+    async def _attach_in_mesh(self, hosts: Sequence[KnownHost]) -> Client:
+        # The responding host may not know the nodes that this command has just started.
+        return await attach_any(
+            self.scope.home, hosts, self.scope.operator_key, {self.mesh}, has_partial_view=bool(self._running)
+        )
+
+    def _hosts(self) -> list[KnownHost]:
+        """Returns the hosts to try when connecting to the mesh, except those that need a repair.
+
+        The hosts come from the locally stored list, from this deployment, and from `view`. A host being deployed
         replaces a stored host with the same id or name.
         """
         hosts = [*self.stored_hosts(), *self._running.values()]
         by_id = {host.id: host for host in hosts}
-        for host in self._survey.current_hosts:
+        for host in self._listed_hosts:
             by_id.setdefault(host.id, host)
         by_name = {host.name: host for host in by_id.values() if host.id not in self._avoided}
         return list(by_name.values())
 
-    async def survey(self, hosts: Sequence[InspectedHost]) -> MeshSurvey:
-        """Finds out which nodes have the current mesh key, and excludes outdated nodes from later connections.
+    def avoid(self, node: str | None) -> None:
+        """Excludes a node from later connections, until it has been deployed."""
+        if node is not None:
+            self._avoided.add(node)
 
-        `hosts` are the hosts being deployed. Any of them that lacks the list of the mesh's initial operators is
-        excluded too.
-        """
-        self._deployed_ids = {host.node for host in hosts if host.node is not None}
-        for host in hosts:
-            if host.node is not None and host.lacks_genesis:
-                logger.debug("%s: avoided, because it can't admit hosts without a genesis", host.name)
-                self._avoided.add(host.node)
-        attach = partial(self._attach, for_upgrade=True)
+    async def view(self) -> MeshView | None:
+        """Returns the mesh's hosts and operators, also if its agents are too old. None if no agent responds."""
         client = await self.find()
-        if client is None:
-            if isinstance(self.failure, Refused) and self.failure.code == "old_build":
-                async with await attach(self._hosts()) as old_client:
-                    self._survey = await survey_mesh(old_client, self._hosts(), attach)
-                self._avoided |= self._survey.outdated
-            return self._survey
-        self._survey = await survey_mesh(client, self._hosts(), attach)
-        self._avoided |= self._survey.outdated
-        if client.id in self._avoided:
-            logger.debug("mesh %s: %s is outdated, so another host has to respond", self.mesh, client.name)
-            await client.close()
-        return self._survey
+        if client is not None:
+            view = await read_view(client, self._hosts())
+        elif isinstance(self.failure, Refused) and self.failure.code == "old_build":
+            async with await self._attach(self._hosts(), for_upgrade=True) as old_client:
+                view = await read_view(old_client, self._hosts())
+        else:
+            return None
+        self._listed_hosts = view.hosts
+        return view
+
+    async def upgraded_client(self) -> Client | None:
+        """Returns a client for an agent that has an access set, and uses it from now on. None if none responds."""
+        client = await self.find()
+        if client is None or has_access_set(client):
+            return client
+        upgraded = {
+            row.id for row in await client.nodes(self.mesh) if row.is_up and runs_this_version(row.data)
+        }
+        hosts = [host for host in self._hosts() if host.id in upgraded]
+        if not hosts:
+            return None
+        with log_and_ignore(logger, "connecting to an upgraded host", HostsUnreachable):
+            self._client = await self._attach_in_mesh(hosts)
+            self._replaced_clients.append(client)
+            return self._client
+        return None
 
     async def client(self) -> Client:
         """Returns a client for an agent of the mesh. Raises the connection error if no agent responds."""
@@ -183,82 +206,36 @@ class MeshMembership:
             raise self.failure or Unreachable(f"no node of {self.mesh} responds")
         return client
 
-    async def prepare(self, has_members: bool) -> None:
-        """Creates the mesh if it doesn't exist. `has_members`: a host being deployed already belongs to the mesh.
-
-        Raises Hanging if the only available agent is local and unresponsive, and Refused if the operator's key is
-        rejected.
-        """
+    async def require_usable(self) -> None:
+        """Raises Hanging if the only available agent is local and unresponsive, and Refused if the agents refuse."""
         from agent.process.home.hanging import Hanging, is_hanging
 
         if await self.find() is not None:
             return
-        home = self._scope.home
-        mesh = self.mesh
+        home = self.scope.home
         for entry in home.running():
-            if entry.mesh == mesh and await asyncio.to_thread(is_hanging, entry):
+            if entry.mesh == self.mesh and await asyncio.to_thread(is_hanging, entry):
                 raise Hanging(home, entry)
         if isinstance(self.failure, Refused):
             raise self.failure
-        if mesh not in home.meshes() and not has_members and self.failure is None:
-            founding = create_mesh(home, mesh)
-            print_notice(
-                f"mesh {mesh}: created in {home.config}, with your key "
-                f"{founding.operator_fingerprint} as admin; back up this folder"
-            )
 
-    async def admission(self) -> bytes:
-        """Returns the mesh keys for new hosts, as a `JoinBundle` in JSON. The bundle is created once and then reused."""
-        if self._bundle is None:
-            self._bundle = asyncio.create_task(self._make_bundle())
-        return await asyncio.shield(self._bundle)
-
-    async def _make_bundle(self) -> bytes:
-        home = self._scope.home
-        # This machine's own key may be outdated, so it is the last resort for a mesh that never responded.
-        is_silent = await self.find() is None and self._survey.current is None
-        if is_silent and self.mesh in home.meshes():
-            if self.failure is not None:
-                self.is_apart = True
-                print_notice(
-                    f"no host of {self.mesh} responds; new hosts get the keys on this machine, and find the others later"
-                )
-            logger.debug("mesh %s: no agent responds, so new hosts get the locally stored keys", self.mesh)
-            bundle = local_join_bundle(home, self.mesh)
-        else:
-            client = await self.client()
-            await self._verify_inviter(client)
-            bundle = await fetch_join_bundle(self._scope, client)
-            signer = await self._scope.signer()
-            trusted = trusted_first_keys(home, self.mesh, signer.fingerprint)
-            check_first_keys(bundle.genesis, trusted, self.mesh, client.name)
-            # Optional: a console without current keys connects as a client instead of joining.
-            with log_and_ignore(logger, "updating the local mesh keys", QuarterdeckError):
-                update_own_keys(home, self.mesh, bundle)
-        seeds = list(dict.fromkeys([*read_seeds(home, self.mesh)[: SEEDS_MAX // 2], *bundle.seeds]))
-        return msgspec.json.encode(msgspec.structs.replace(bundle, seeds=seeds[:SEEDS_MAX]))
-
-    async def _verify_inviter(self, client: Client) -> None:
-        """Raises Refused `unverified` if other hosts reject the agent. A new host would otherwise vote for a thief."""
-        # An outdated host rejects every current one, so it can't vote on its own repair.
-        repaired_ids = self._avoided & self._deployed_ids
-        try:
-            await client.verify_agent(print_notice, without=repaired_ids)
-        except Refused as error:
-            if error.code != "unverified":
-                raise
-            problem = error.sentence.partition(";")[0]
-            advice = "deploy any outdated host too, or run `qd nodes --via HOST` with a host that you trust"
-            raise Refused(error.code, f"{problem}; {advice}") from error
+    async def is_unknown(self) -> bool:
+        """Returns True if this machine has neither keys nor hosts of the mesh, and finds no agent of it."""
+        return (
+            await self.find() is None and self.mesh not in self.scope.home.meshes() and self.failure is None
+        )
 
     async def rows(self) -> list[ListedNode]:
         """Returns all nodes that the mesh knows, missing ones included."""
         client = await self.find()
         return [] if client is None else await list_all_nodes(client, self.mesh)
 
-    def stored_hosts(self) -> list[KnownHost]:
+    def stored_hosts(self, *, with_removed: bool = False) -> list[KnownHost]:
         """Returns the mesh's hosts from the list that is stored on the operator's machine."""
-        return KnownHosts(self._scope.home).of(self.mesh)
+        known = KnownHosts(self.scope.home)
+        return (
+            [host for host in known.all() if host.mesh == self.mesh] if with_removed else known.of(self.mesh)
+        )
 
     async def has_host(self, name: str) -> bool:
         """Returns True if the mesh has a node of that name, or this machine has deployed one."""
@@ -275,7 +252,7 @@ class MeshMembership:
         names = sorted(row.name for row in rows if row.is_host and row.behind_nat)
         for host in self.stored_hosts():
             if host.name in names and not host.behind_nat:
-                KnownHosts(self._scope.home).add(msgspec.structs.replace(host, behind_nat=True))
+                KnownHosts(self.scope.home).add(msgspec.structs.replace(host, behind_nat=True))
         return names
 
     async def operators(self) -> set[str]:
@@ -321,6 +298,7 @@ class MeshMembership:
                 rows = await client.nodes(self.mesh)
                 row = _find_row(rows, node.id)
                 if _is_ready(row, daemons) and await self._is_confirmed(node, client, rows):
+                    self._isolated.discard(node.id)
                     logger.debug("%s: seen by the mesh after %.1f s", node.name, waited_s)
                     return True
                 if not greeted:
@@ -349,7 +327,7 @@ class MeshMembership:
 
     async def _attach(self, hosts: Sequence[KnownHost], *, for_upgrade: bool = False) -> Client:
         return await attach_any(
-            self._scope.home, hosts, self._scope.operator_key, has_partial_view=True, for_upgrade=for_upgrade
+            self.scope.home, hosts, self.scope.operator_key, has_partial_view=True, for_upgrade=for_upgrade
         )
 
     async def _any_reachable(self, hosts: Sequence[KnownHost]) -> bool:
@@ -362,7 +340,7 @@ class MeshMembership:
 
     async def introduce_meshes(self) -> None:
         """Sends each mesh known on the operator's machine the host addresses of the other meshes, so they can connect."""
-        home = self._scope.home
+        home = self.scope.home
         hosts_by_mesh = {mesh: KnownHosts(home).of(mesh) for mesh in home.meshes()}
         known = {mesh: hosts for mesh, hosts in hosts_by_mesh.items() if hosts}
         if self.mesh not in known or len(known) < 2:
@@ -489,11 +467,11 @@ class MeshMembership:
 
     async def end_watches(self) -> dict[str, str]:
         """Asks the operator's other meshes to stop monitoring this mesh. Returns the error messages by mesh name."""
-        home = self._scope.home
+        home = self.scope.home
         failures = {}
 
         async def end_watch(mesh: str) -> None:
-            other = MeshMembership(self._scope, mesh)
+            other = MeshMembership(self.scope, mesh)
             try:
                 await other._forget_mesh(self.mesh)
             except QuarterdeckError as error:
@@ -515,7 +493,7 @@ class MeshMembership:
     async def _act(self, client: Client, verb: str, target: str, fields: Mapping[str, object]) -> OpResult:
         from tui.ops.sender import OpSender
 
-        return await OpSender(client, await self._scope.signer()).act(verb, target, fields)
+        return await OpSender(client, await self.scope.signer()).act(verb, target, fields)
 
     async def others_stay(self, leaving: Collection[str]) -> bool:
         """Returns True if the mesh has any host, up or down, besides the node ids in `leaving`."""
@@ -534,6 +512,8 @@ class MeshMembership:
         for host in hosts:
             record = host.record
             row = host.installed["row"]
+            if host.node is not None and not (row and row.get("others")):
+                self._isolated.add(host.node)
             if record and record["mesh"] == self.mesh and row:
                 await self.add_running(host, record["name"], record["kind"], row)
 
@@ -544,7 +524,7 @@ class MeshMembership:
         login = SshLogin(
             to=host.task.to,
             user=host.facts["user"],
-            options=tuple(map(with_absolute_path, self._scope.options["ssh_option"])),
+            options=tuple(map(with_absolute_path, self.scope.options["ssh_option"])),
             python=f"{host.place.code}/current/bin/python3",
             agent=host_port(local) if local else None,
         )
@@ -568,7 +548,7 @@ class MeshMembership:
     async def remember(self, host: KnownHost) -> None:
         """Stores a host's address and key locally, so that later commands and local agents can reach the mesh through
         it."""
-        home = self._scope.home
+        home = self.scope.home
         KnownHosts(home).add(host)
         addrs = await _numeric_addrs([host])
         if host.pub is not None and addrs:
@@ -578,7 +558,7 @@ class MeshMembership:
 
     async def remove_stored_host(self, node: str) -> None:
         """Removes what this machine has stored about the host of a node."""
-        home = self._scope.home
+        home = self.scope.home
         addrs = await _numeric_addrs(
             host for host in (*self._hosts(), *KnownHosts(home).all()) if host.id == node
         )
@@ -589,7 +569,7 @@ class MeshMembership:
 
     def _write_seeds(self, addrs: list[Addr]) -> None:
         text = "".join(f"{addr_text(addr)}\n" for addr in addrs[:SEEDS_MAX])
-        write_private(self._scope.home.mesh_seeds_file(self.mesh), text.encode())
+        write_private(self.scope.home.mesh_seeds_file(self.mesh), text.encode())
 
 
 def _find_row(rows: Iterable[ListedNode], node_id: str) -> ListedNode | None:

@@ -7,8 +7,6 @@ import logging
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import replace
 
-from agent.mesh.admission.genesis_file import load_genesis
-from agent.process.home import Home
 from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError
 from tui.deploy.membership import MeshMembership, running_daemons
@@ -21,9 +19,7 @@ logger = logging.getLogger(__name__)
 DRAIN_TIMEOUT_MS = 300_000
 
 
-async def plan_modes(
-    home: Home, plans: Sequence[PlannedHost], membership: MeshMembership
-) -> list[PlannedHost]:
+async def plan_modes(plans: Sequence[PlannedHost], membership: MeshMembership) -> list[PlannedHost]:
     """Completes the plans of hosts that change their mode, and omits the hosts that can't have the planned mode."""
     completed = []
     for plan in plans:
@@ -32,8 +28,6 @@ async def plan_modes(
             plan.host.task.fail(obstacle)
         elif plan.changes_mode and plan.is_read_only:
             completed.append(await _with_forecast(plan, plans, membership))
-        elif plan.changes_mode:
-            completed.append(replace(plan, genesis=load_genesis(home, membership.mesh)))
         else:
             completed.append(plan)
     return completed

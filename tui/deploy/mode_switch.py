@@ -139,7 +139,9 @@ class ModeSwitch:
             logger.debug("the agent's user already owns the configuration, so no copy can be trusted")
             return
         install.root_config.mkdir(mode=0o700)
-        without_mesh_keys = shutil.ignore_patterns("mesh.key", "backbone.key", "identity_ed25519*")
+        without_mesh_keys = shutil.ignore_patterns(
+            "mesh.key", "backbone.key", "identity_ed25519*", "joined_*"
+        )
         shutil.copytree(
             install.home / "config", install.root_config / "config", symlinks=True, ignore=without_mesh_keys
         )
@@ -168,7 +170,7 @@ class ModeSwitch:
             "tui.deploy.reclaim_home",
             *arguments,
             as_root=True,
-            input=order.get("genesis", "").encode(),
+            input=order.get("trusted", "").encode(),
             timeout=RECLAIM_TIMEOUT_S,
         )
         if result.returncode:

@@ -75,7 +75,7 @@ async def choose_settings(
     nodes = known_nodes(await membership.rows())
     hosts = _eligible_hosts(inspected, membership.mesh, options["name"])
     connected = {host.name: (host.facts["hostname"], host.facts["address"]) for host in hosts}
-    nodes += remembered_nodes(membership.stored_hosts(), nodes, connected)
+    nodes += remembered_nodes(membership.stored_hosts(with_removed=True), nodes, connected)
     away = {node.name for node in nodes if node.away}
     taken = {node.name for node in nodes if not node.away}
     taken |= _recorded_names(hosts, membership.mesh)

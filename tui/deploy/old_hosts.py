@@ -11,7 +11,7 @@ from discovery.errors import Refused
 from discovery.versions import is_too_old_release
 from discovery.wording import some_names
 from tui.deploy.inspected_host import InspectedHost
-from tui.deploy.mesh_survey import MeshSurvey
+from tui.deploy.mesh_view import MeshView
 from tui.deploy.planned_host import PlannedHost
 
 
@@ -19,12 +19,12 @@ def is_too_old(host: InspectedHost) -> bool:
     return not host.is_new and is_too_old_release(str(host.number))
 
 
-def require_all_old_hosts(plans: Sequence[PlannedHost], survey: MeshSurvey) -> None:
+def require_all_old_hosts(plans: Sequence[PlannedHost], view: MeshView | None) -> None:
     """Raises Refused `old_build`, with the steps to take, if the plans leave out a running host that is too old."""
-    if survey.current is None or not plans:
+    if view is None or not plans:
         return
     planned = {plan.host.node for plan in plans}
-    left_out = [host for host in survey.hosts if host.id in survey.current.too_old and host.id not in planned]
+    left_out = [host for host in view.hosts if host.id in view.too_old and host.id not in planned]
     if not left_out:
         return
     logins = [plan.host.task.to for plan in plans]

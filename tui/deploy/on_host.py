@@ -123,7 +123,7 @@ class Orders:
                 "libraries": install.libraries()[0],
                 "others": other_agents(install.code),
                 "operators": install.operator_files(mesh),
-                "key_generation": install.key_generation(mesh),
+                "node_key": install.node_key(record) if record else "",
                 "read_only": install.is_read_only(),
                 "drop_in": install.service.drop_in(),
                 "conversion_obstacle": install.conversion_obstacle(),
@@ -172,21 +172,24 @@ class Orders:
         )
         return [] if result.returncode else list(json.loads(result.stdout))
 
+    def node_key(self, payload: IO[bytes]) -> str:
+        """Returns the node key to admit, in hexadecimal. Creates one unless the host has a key that wasn't removed."""
+        request = payload.readline()
+        with DeployLock(self.install, recover=True):
+            return self._join_step("key", self.order["name"], request)
+
     def join(self, payload: IO[bytes]) -> None:
-        """Stores the keys of a mesh, or replaces damaged or outdated keys. The keys arrive on stdin, to stay out of
-        process lists."""
+        """Stores the keys and access records of a mesh, and replaces damaged keys. The keys arrive on stdin, to stay out
+        of process lists."""
         install = self.install
         bundle = payload.readline()
         with DeployLock(install, recover=True):
             replaced = {Path(path) for path in self.order.get("damaged", ())}
-            is_outdated = self.order.get("outdated", False)
-            if is_outdated:
+            replaces_key = self.order.get("replaces_key", False)
+            if replaces_key:
                 replaced.add(install.mesh_key_file(self.order["mesh"]))
-            if self.order["mesh"] in install.meshes() and not replaced:
-                return
-            # An outdated agent may have a thief as a member, and would pass the new key on. The genesis is read only
-            # at the start.
-            needs_restart = is_outdated or any(path.name == "genesis_operators" for path in replaced)
+            # The agent may have a thief as a member, and would pass the new key on. The genesis is read only at the start.
+            needs_restart = replaces_key or any(path.name == "genesis_operators" for path in replaced)
             if needs_restart and install.run_file():
                 with self._agent_stopped():
                     self._store_keys(bundle, replaced)
@@ -210,20 +213,26 @@ class Orders:
 
     def _store_keys(self, bundle: bytes, replaced: set[Path]) -> None:
         install = self.install
-        install.home.mkdir(mode=0o700, parents=True, exist_ok=True)
-        arguments = [str(install.home), self.order["mesh"]]
-        if replaced:
-            arguments.append("repair")
         # These files are moved aside, and restored below unless the join writes new ones.
         with install.as_owner():
             backups = {path: path.rename(f"{path}.former") for path in replaced if path.exists()}
+        try:
+            self._join_step("store", self.order.get("node", ""), bundle)
+        finally:
+            with install.as_owner():
+                _restore_unless_replaced(backups)
+
+    def _join_step(self, step: str, node: str, request: bytes) -> str:
+        """Runs a step of `tui.deploy.join_host`, and returns its output."""
+        install = self.install
+        install.home.mkdir(mode=0o700, parents=True, exist_ok=True)
+        arguments = (step, str(install.home), self.order["mesh"], node)
         result = install.python(
-            self.order["version"], "tui.deploy.join_host", *arguments, input=bundle, timeout=60
+            self.order["version"], "tui.deploy.join_host", *arguments, input=request, timeout=60
         )
-        with install.as_owner():
-            _restore_unless_replaced(backups)
         if result.returncode:
             raise InstallError(last_message(result.stderr) or f"storing the keys: exit {result.returncode}")
+        return str(result.stdout)
 
     def run(self, _: Any) -> NodeRow:
         """Starts the requested version as the service. Rolls back if the node isn't alive in time or fails its

@@ -3,18 +3,24 @@
 from __future__ import annotations
 
 import os
+import re
 import secrets
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
 from agent.process.systemd_unit import read_only_drop_in, unit_text
+from tui.deploy.host_admission import Standing
 from tui.deploy.host_facts import NodeRow
+from tui.deploy.join_host import KeyRequest
 from tui.deploy.node_settings import NamedHost
 from tui.deploy.packages import Bundle
 from tui.deploy.preflight import code_folder_problem, service_folders_problem
 from tui.deploy.python_archive import HostPython
+from tui.deploy.ssh_login import HostError
 
 PROGRAMS = {"qd": "tui.cli", "quarterdeck": "tui.cli", "qd-agent": "agent.cli"}
 
@@ -32,14 +38,18 @@ class PlannedHost(NamedHost):
 
     python: HostPython
     bundle: Bundle
-    key_source: str = ""
-    """Name of the node whose mesh key replaces the host's outdated key; empty if the key isn't outdated."""
+    standing: Standing | None = field(default_factory=Standing)
+    """None if that can be decided only after the upgrade."""
+    secrets: bool = True
+    """True if the host may hold all secrets after the deployment."""
+    had_secrets: bool | None = None
+    """The same before the deployment. None for a new host."""
+    secrets_effects: Sequence[str] = ()
+    """Descriptions of what the loss of the secrets changes."""
     unwatched: Sequence[str] = ()
     """Descriptions of what the agent no longer sees once the host is read-only."""
     adopted: Sequence[str] = ()
     """The daemons whose adopted unit or container then exists only on read-only hosts."""
-    genesis: str = ""
-    """The mesh's first operators according to this machine, for a host that returns to root."""
 
     # --- the plan
 
@@ -54,11 +64,29 @@ class PlannedHost(NamedHost):
         """True if the host becomes read-only, even as a new host, or stops being read-only."""
         return self.is_read_only != self.host.installed["read_only"]
 
+    @property
+    def changes_release(self) -> bool:
+        return not self.host.is_new and self.host.number != self.bundle.number
+
+    @property
+    def changes_secrets(self) -> bool:
+        return self.had_secrets not in (None, self.secrets)
+
+    @property
+    def problem(self) -> str:
+        """Returns why an existing host has to be admitted again; else an empty string."""
+        return self.standing.problem if self.standing else ""
+
+    @property
+    def joins(self) -> bool:
+        """True if the host has to be admitted before its agent starts."""
+        return self.host.is_new or bool(self.problem)
+
     def unchanged_row(self) -> NodeRow | None:
         """Returns the node's status if the host already runs the planned version and settings, undamaged; else None."""
         installed = self.host.installed
         row = installed["row"]
-        if self._missing() or installed["trial"] or installed["drained"] or self.key_source:
+        if self._missing() or installed["trial"] or installed["drained"] or self.problem:
             return None
         if row is None or row["state"] not in ("alive", "degraded", "draining"):
             return None
@@ -82,10 +110,11 @@ class PlannedHost(NamedHost):
         """Describes the planned change and uploads for the operator."""
         parts = (
             self._change_text(),
-            self._key_text(),
+            self.problem,
             self.copy_text(),
             self._mode_text(),
             self._adopted_text(),
+            self.secrets_text(),
         )
         return "; ".join(filter(None, parts))
 
@@ -114,9 +143,14 @@ class PlannedHost(NamedHost):
             "have raises an alert if its `on` also selects other hosts"
         )
 
-    def _key_text(self) -> str:
-        """Describes the replacement of an outdated mesh key. Returns an empty string if there is none."""
-        return f"missed a key rotation, and gets the mesh key of {self.key_source}" if self.key_source else ""
+    def secrets_text(self) -> str:
+        """Describes the host's right to secrets, unless the host simply has them."""
+        if self.secrets:
+            return "gets all secrets" if self.changes_secrets else ""
+        verb = "deletes all secrets except" if self.changes_secrets else "holds only"
+        kept = "the contacts, the ping tokens and the secrets of checks and daemons that name it"
+        text = f"{verb} {kept} (--secrets gives it all)"
+        return "; ".join((text, *self.secrets_effects))
 
     def _change_text(self) -> str:
         host = self.host
@@ -125,7 +159,7 @@ class PlannedHost(NamedHost):
             return self._new_node_text(system)
         is_same_version = host.installed["version"] == self.bundle.version
         lacks_drop_in = host.installed["read_only"] and not host.installed["drop_in"]
-        is_broken = bool(self._missing() or self.key_source) or not host.installed["row"] or lacks_drop_in
+        is_broken = bool(self._missing() or self.problem) or not host.installed["row"] or lacks_drop_in
         verb = "repaired" if is_same_version and is_broken else "upgraded"
         if is_same_version and self.changes_mode:
             verb = "converted"
@@ -206,21 +240,33 @@ class PlannedHost(NamedHost):
         """Returns the paths of the mesh keys that are missing or damaged on the host."""
         return list(await self._order("damaged_keys", mesh=self.settings.mesh))
 
-    async def join(self, admission: bytes, damaged: Sequence[str] = ()) -> None:
-        """Stores the mesh keys in `admission` on the host. `damaged` lists existing key files to replace. An outdated
-        mesh key is replaced too."""
-        outdated = bool(self.key_source)
+    async def node_key(self, mesh_pub: bytes, removed: Collection[str]) -> bytes:
+        """Returns the node key to admit. The host creates one unless it has a key whose id isn't in `removed`."""
+        request = msgspec.json.encode(KeyRequest(mesh_pub, sorted(removed))) + b"\n"
+        key = await self._order("node_key", request, mesh=self.settings.mesh, name=self.settings.name)
+        if not isinstance(key, str) or not re.fullmatch("[0-9a-f]{64}", key):
+            raise HostError("didn't report a node key; run `qd undeploy`, and deploy it again")
+        return bytes.fromhex(key)
+
+    async def join(self, bundle: bytes, damaged: Sequence[str] = (), node: str = "") -> None:
+        """Stores a `JoinBundle` on the host. `damaged` lists key files to replace, and `node` is a newly admitted id."""
+        replaces_key = bool(node and self.standing and self.standing.replaces_key)
         await self._order(
-            "join", admission + b"\n", mesh=self.settings.mesh, damaged=damaged, outdated=outdated
+            "join",
+            bundle + b"\n",
+            mesh=self.settings.mesh,
+            damaged=damaged,
+            replaces_key=replaces_key,
+            node=node,
         )
 
-    async def run(self) -> NodeRow:
+    async def run(self, trusted: str = "") -> NodeRow:
         """Starts the planned version and returns the node's status.
 
         Raises HostError if the node isn't alive in time, or an upgrade fails its self-test. A failed upgrade is
-        rolled back.
+        rolled back. `trusted` is the result of `Admissions.trusted_access`, for a host that returns to root.
         """
-        settings = {**vars(self.settings), "drop_in": self._drop_in(), "genesis": self.genesis}
+        settings = {**vars(self.settings), "drop_in": self._drop_in(), "trusted": trusted}
         row: NodeRow = await self._order("run", attempt=secrets.token_hex(8), unit=self._unit(), **settings)
         return row
 

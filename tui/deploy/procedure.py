@@ -7,19 +7,19 @@ A host has a type for each stage, and each step takes one and returns the next: 
 from __future__ import annotations
 
 import asyncio
+import base64
 import logging
 from collections.abc import Awaitable, Collection, Mapping, Sequence
 from typing import NamedTuple
 
-from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError
 from tui.client.client import Client
+from tui.deploy.admissions import Admissions
 from tui.deploy.firewall import firewall_advice
 from tui.deploy.host_facts import NodeRow
 from tui.deploy.host_task import HostTask, gather_successful
 from tui.deploy.inspected_host import InspectedHost
 from tui.deploy.membership import UP, MeshMembership, running_daemons
-from tui.deploy.mesh_survey import MeshSurvey
 from tui.deploy.mode_change import drained_for_conversion
 from tui.deploy.node_settings import forget_former, obstacle
 from tui.deploy.old_hosts import is_too_old
@@ -43,6 +43,11 @@ class RunningHost(NamedTuple):
         return self.plan.host.task
 
     @property
+    def pub(self) -> bytes | None:
+        pub = self.row.get("pub")
+        return base64.b64decode(pub)[-32:] if pub else None
+
+    @property
     def port(self) -> int:
         return int(str(self.row["addr"]).rpartition(":")[2])
 
@@ -61,32 +66,25 @@ def target_mesh(scope: Scope, inspected: Sequence[InspectedHost]) -> str:
     raise Fail(USAGE, "deploy: no mesh given; specify one with --mesh, and it is created if it doesn't exist")
 
 
-def without_stolen(inspected: Sequence[InspectedHost], survey: MeshSurvey) -> list[InspectedHost]:
-    """Marks the hosts that were locked out as stolen as failed, and returns the hosts that may get mesh keys."""
-    for host in filter(survey.is_stolen, inspected):
-        host.task.fail(
-            f"was locked out as stolen, and gets no keys; reinstall it, or first run `qd undeploy {host.task.to}`"
-        )
-    return [host for host in inspected if not host.task.status]
-
-
 def preview(plan: PlannedHost) -> None:
     """Prints a host's plan and stores it in the result row, for `--dry-run`."""
     text = plan.plan_text()
     row = plan.unchanged_row()
     if row:
-        text = "nothing to do" if plan.tags.applied(row["tags"]) == row["tags"] else "tags will be updated"
+        changes = [plan.secrets_text()] if plan.changes_secrets else []
+        if plan.tags.applied(row["tags"]) != row["tags"]:
+            changes.append("tags will be updated")
+        text = "; ".join(changes) or "nothing to do"
     plan.host.task.row |= {"dry_run": True, "plan": text, "next_version": plan.bundle.number}
     plan.host.task.report(text)
 
 
-async def install(
-    scope: Scope, plans: Sequence[PlannedHost], membership: MeshMembership
-) -> list[RunningHost]:
-    """Installs the planned versions and applies the tags. Returns the successful hosts, in the order of the plans."""
+async def install(plans: Sequence[PlannedHost], admissions: Admissions) -> list[RunningHost]:
+    """Installs the planned versions, and applies rights and tags. Returns the successful hosts in the order of the plans."""
+    membership = admissions.membership
     old = [plan for plan in plans if is_too_old(plan.host)]
     others = [plan for plan in plans if not is_too_old(plan.host)]
-    running = await _upgrade_together(old, membership)
+    running = await _upgrade_together(old, admissions)
     failed = [plan.host.name for plan in old if plan.host.task.status]
     if failed:
         upgraded = {each.plan.host for each in running}
@@ -94,19 +92,26 @@ async def install(
             if not plan.host.task.status and plan.host not in upgraded:
                 _skip(plan.host, failed[0])
     elif others:
-        running += await _install_one_by_one(others, membership)
+        await membership.require_usable()
+        # Only an upgraded host can admit another one.
+        if await membership.upgraded_client() is None and any(plan.changes_release for plan in others):
+            running += await _install_one_by_one([plan for plan in others if not plan.joins], admissions)
+            others = [plan for plan in others if plan.joins]
+        running += await _install_one_by_one(others, admissions)
     running.sort(key=lambda each: plans.index(each.plan))
+    if running:
+        await admissions.settle({each.pub: each.plan for each in running if each.pub})
     return await gather_successful(
-        each.task.guarded(_change_tags(scope, each, membership)) for each in running
+        each.task.guarded(_change_tags(each, membership)) for each in running if not each.task.status
     )
 
 
-async def _upgrade_together(plans: Sequence[PlannedHost], membership: MeshMembership) -> list[RunningHost]:
+async def _upgrade_together(plans: Sequence[PlannedHost], admissions: Admissions) -> list[RunningHost]:
     """Upgrades all hosts at the same time, or none if one didn't get the new files. Returns the successful hosts."""
-    prepared = await gather_successful(plan.host.task.guarded(_prepare(plan, membership)) for plan in plans)
+    prepared = await gather_successful(plan.host.task.guarded(_prepare(plan, admissions)) for plan in plans)
     if len(prepared) < len(plans):
         return []
-    return await gather_successful(plan.host.task.guarded(_run(plan, membership)) for plan in plans)
+    return await gather_successful(plan.host.task.guarded(_run(plan, admissions)) for plan in plans)
 
 
 def _skip(host: InspectedHost, failed: str) -> None:
@@ -115,29 +120,32 @@ def _skip(host: InspectedHost, failed: str) -> None:
     host.task.fail(f"not tried, because {failed} failed{still_runs}")
 
 
-async def _install_one_by_one(plans: Sequence[PlannedHost], membership: MeshMembership) -> list[RunningHost]:
+async def _install_one_by_one(plans: Sequence[PlannedHost], admissions: Admissions) -> list[RunningHost]:
     """Starts all new nodes concurrently, and upgrades existing nodes one at a time. Returns the successful hosts."""
     new = [plan for plan in plans if plan.host.is_new]
     existing = [plan for plan in plans if not plan.host.is_new]
-    await membership.prepare(has_members=any(plan.host.installed["meshes"] for plan in plans))
     logger.debug("deploying %d new and %d existing nodes", len(new), len(existing))
-    client = await membership.find()
+    client = await admissions.membership.find()
     if client is not None:
-        # Upgrade the node that this command is connected to last.
-        existing.sort(key=lambda plan: plan.host.node == client.id)
-    if new or any(plan.key_source for plan in plans):
-        # Fetch the keys before an upgrade restarts that node. An error is raised again when each host joins.
-        with log_and_ignore(logger, "fetching the mesh's keys", QuarterdeckError):
-            await membership.admission()
+        # Upgrade the node that this command is connected to last, except for those that may need an upgraded host.
+        running = {row.id for row in await admissions.membership.rows() if row.is_up}
+        existing.sort(
+            key=lambda plan: (
+                plan.changes_release and plan.host.node not in running,
+                plan.host.node == client.id,
+            )
+        )
     preparations = {
-        plan.host: asyncio.create_task(plan.host.task.guarded(_prepare(plan, membership))) for plan in plans
+        plan.host: asyncio.create_task(plan.host.task.guarded(_prepare(plan, admissions))) for plan in plans
     }
     try:
+        # Sign before an upgrade restarts the connected node.
+        await admissions.admit([plan for plan in plans if plan.joins and await preparations[plan.host]])
         started, upgraded = await asyncio.gather(
             gather_successful(
-                plan.host.task.guarded(_start(preparations[plan.host], membership)) for plan in new
+                plan.host.task.guarded(_run(plan, admissions)) for plan in new if not plan.host.task.status
             ),
-            _rolling_upgrade({plan.host: preparations[plan.host] for plan in existing}, membership),
+            _rolling_upgrade({plan.host: preparations[plan.host] for plan in existing}, admissions),
         )
     finally:
         for task in preparations.values():
@@ -145,15 +153,16 @@ async def _install_one_by_one(plans: Sequence[PlannedHost], membership: MeshMemb
     return started + upgraded
 
 
-async def _prepare(plan: PlannedHost, membership: MeshMembership) -> Prepared:
+async def _prepare(plan: PlannedHost, admissions: Admissions) -> Prepared:
     """Uploads Python and Quarterdeck and repairs keys, without restarting the agent. Verifies an up-to-date host."""
     host = plan.host
     task = plan.host.task
     bundle = plan.bundle
+    membership = admissions.membership
     row = plan.unchanged_row()
     if row:
         task.report(f"already has version {bundle.number}")
-        repaired = await _repair_keys(plan, membership)
+        repaired = await _repair_keys(plan, admissions)
         running = await _wait_until_in_mesh(plan, membership, row)
         task.step = "self-test"
         await host.self_test()
@@ -174,58 +183,43 @@ async def _prepare(plan: PlannedHost, membership: MeshMembership) -> Prepared:
     await plan.check_bind()
     # A host whose deployment record is lost counts as new, but still has keys.
     if not host.is_new or membership.mesh in host.installed["meshes"]:
-        await _repair_keys(plan, membership)
+        await _repair_keys(plan, admissions)
     return plan
 
 
-async def _repair_keys(plan: PlannedHost, membership: MeshMembership) -> bool:
-    """Replaces a host's missing or damaged mesh keys by joining again. Returns True if any key was replaced."""
+async def _repair_keys(plan: PlannedHost, admissions: Admissions) -> bool:
+    """Replaces a host's missing or damaged mesh keys. Returns True if any key was replaced."""
     damaged = await plan.damaged_keys()
-    if damaged:
-        await _join_again(plan, membership, f"{', '.join(damaged)}: missing or damaged", damaged)
-    return bool(damaged)
-
-
-async def _join_again(
-    plan: PlannedHost, membership: MeshMembership, problem: str, damaged: Sequence[str] = ()
-) -> None:
-    """Gives the mesh's keys to a host that has joined before. Raises HostError if the mesh doesn't know the host."""
+    if not damaged:
+        return False
     task = plan.host.task
-    mesh = membership.mesh
+    mesh = plan.settings.mesh
+    problem = f"{', '.join(damaged)}: missing or damaged"
     task.step = "join"
-    if not await membership.has_host(plan.settings.name):  # this may be another mesh of the same name
+    if not await admissions.knows(plan):  # this may be another mesh of the same name
         raise HostError(
             f"{problem}, and no reachable node of {mesh} knows this host; run `qd undeploy {task.to}`, which deletes "
             "its state, and deploy it again"
         )
     task.report(f"{problem}; joining {mesh} again")
-    await plan.join(await membership.admission(), damaged)
-
-
-async def _start(prepared: Awaitable[Prepared | None], membership: MeshMembership) -> RunningHost | None:
-    """Starts a node for the first time."""
-    plan = await prepared
-    if not isinstance(plan, PlannedHost):
-        return plan  # The host has failed, or is already running.
-    if membership.mesh not in plan.host.installed["meshes"]:
-        plan.host.task.step = "join"
-        plan.host.task.report(f"joining {membership.mesh}")
-        await plan.join(await membership.admission())
-    return await _run(plan, membership)
+    await plan.join(await admissions.bundle(), damaged)
+    return True
 
 
 async def _rolling_upgrade(
-    hosts: Mapping[InspectedHost, Awaitable[Prepared | None]], membership: MeshMembership
+    hosts: Mapping[InspectedHost, Awaitable[Prepared | None]], admissions: Admissions
 ) -> list[RunningHost]:
     """Upgrades nodes one at a time, each after the previous node is healthy. Skips all upgrades after a failure."""
     running = []
     first_failed = ""
     for host, prepared in hosts.items():
         stage = await prepared
-        if isinstance(stage, PlannedHost) and first_failed:
+        if host.task.status:
+            stage = None
+        elif isinstance(stage, PlannedHost) and first_failed:
             _skip(host, first_failed)
         elif isinstance(stage, PlannedHost):
-            stage = await host.task.guarded(_run(stage, membership))
+            stage = await host.task.guarded(_run(stage, admissions))
         if isinstance(stage, RunningHost):
             running.append(stage)
         else:
@@ -233,23 +227,24 @@ async def _rolling_upgrade(
     return running
 
 
-async def _run(plan: PlannedHost, membership: MeshMembership) -> RunningHost:
+async def _run(plan: PlannedHost, admissions: Admissions) -> RunningHost:
     """Starts or upgrades a host's agent, and waits until the mesh sees the node with its daemons running again."""
     host = plan.host
     task = plan.host.task
     name = plan.settings.name
     number = plan.bundle.number
+    membership = admissions.membership
     task.step = "start" if host.is_new else "upgrade"
     before = None
     if host.node is not None and not host.is_new:
         before = await membership.row(host.node)
     await _refuse_clone(plan, membership)
+    trusted = await admissions.trusted_access() if plan.changes_mode and not plan.is_read_only else ""
     async with drained_for_conversion(plan, membership):
-        row = await plan.run()
+        row = await plan.run(trusted)
         task.row |= {"version": number, "build": row["build"]}
-        if plan.key_source:
-            # The upgrade comes first, because an agent of another version gets no new key.
-            await _join_again(plan, membership, "its mesh key is outdated")
+        if plan.standing is None and not (before and before.is_up and row["others"]):
+            row = await admissions.rejoin_after_upgrade(plan) or row
         is_limited = row.get("max_role") not in (None, "admin")
         # A read-only node, or one with a restricted max_role, runs no daemons, so none are expected back.
         daemons = 0 if is_limited or plan.is_read_only or before is None else running_daemons(before)
@@ -303,13 +298,13 @@ async def _wait_until_in_mesh(
     raise HostError(f"its agent runs, but {membership.failure or reason}")
 
 
-async def _change_tags(scope: Scope, running: RunningHost, membership: MeshMembership) -> RunningHost:
+async def _change_tags(running: RunningHost, membership: MeshMembership) -> RunningHost:
     """Applies `--tag` and `--untag` to a running node, as `qd tag` does."""
     change = running.plan.tags
     row = running.row
     if change.applied(row["tags"]) != row["tags"]:
         running.task.step = "tag"
-        await tag_node(scope, await membership.client(), row["id"], change.add, change.remove)
+        await tag_node(membership.scope, await membership.client(), row["id"], change.add, change.remove)
         running.task.end("done")
         running.task.report("tags updated")
     return running

@@ -3,13 +3,12 @@
 The agent's user could write anything there. The node's identity, the mesh's keys and the history are kept. Whatever
 grants access or names a program comes from root's own copy, or is verified again.
 
-`qd deploy` runs `python -m tui.deploy.reclaim_home HOME COPY MESH NODE` on the host, with the operator's
-`genesis_operators` on stdin. The output is a JSON list of notices. An interrupted run can be repeated.
+`qd deploy` runs `python -m tui.deploy.reclaim_home HOME COPY MESH NODE` on the host, with a `TrustedAccess` in JSON
+on stdin. The output is a JSON list of notices. An interrupted run can be repeated.
 """
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import errno
 import json
@@ -23,16 +22,25 @@ import tempfile
 from collections.abc import Callable
 from pathlib import Path
 
+import msgspec
+
+from agent.chain.admin.access_fold import is_removal
+from agent.chain.admin.access_record import AccessRecord, read_entry
+from agent.chain.admin.access_set import AccessSet
+from agent.chain.admin.genesis import initial_state
 from agent.chain.journal import journal_tables
 from agent.chain.replication import feed_tables
+from agent.core.ops.operator_lines import parse_operators
 from agent.host.changes.tracker import HOST_STATE_FILE
+from agent.mesh.admission.access_file import AccessFile, parse_access
+from agent.mesh.admission.access_handover import with_first_operators
 from agent.mesh.admission.genesis_file import GENESIS_FACT
-from agent.mesh.admission.invitations import INVITATIONS_FACT
 from agent.mesh.admission.key_replacement import CLIENT_KEY_COMMENT
 from agent.mesh.admission.rekey import replace_shared_keys
 from agent.patches import package_state
 from agent.process.home import Home, make_identity, write_private
 from agent.process.system.folder_owner import is_agent_user
+from agent.process.system.textfiles import decode_text
 from agent.programs.copies import user_chains
 from agent.programs.restore import SPEC
 from discovery.errors import LocalError, QuarterdeckError
@@ -61,22 +69,31 @@ HOST_READINGS = (
 )
 """The agent's caches beside its node's folder. They are deleted without a notice, and the root agent rebuilds them."""
 MESH_FILES = ("mesh.key", "identity_ed25519", "identity_ed25519.pub", "seeds")
-"""The files of a mesh that are kept. They give only membership, which the agent's user already had."""
+"""The files of a mesh that are kept. They give nothing that the agent's user didn't have."""
 KEY_LISTS = ("authorized_operators", "authorized_meshes")
-CLIENT_CACHES = ("hosts.json", "known_agents")
-"""Files that `qd` writes by itself, so that a change isn't worth a notice."""
-UNSIGNED_FACTS = (SPEC, GENESIS_FACT, INVITATIONS_FACT)
-"""Values in the journal that an agent acts on without checking a signature."""
+CLIENT_CACHES = ("hosts.json", "known_agents", "access.json")
+"""Files that `qd` or the agent writes by itself, so that a change isn't worth a notice."""
+UNSIGNED_FACTS = (SPEC, GENESIS_FACT, "invitations")
+"""Values in the journal that an agent of this or the previous release acts on without checking a signature."""
 KEPT_CHAIN_KEYS = ("schema", "mesh", f"note {user_chains.STATE_KEY}")
 """The other keys in chains.db hold checkpoints of the admin chain, and say which signatures need no second check."""
 
 
-def reclaim_home(root: Path, copy: Path, mesh: str, node: str, operators_genesis: bytes) -> list[str]:
+class TrustedAccess(msgspec.Struct, frozen=True):
+    """What the operator's machine knows of the mesh's admins."""
+
+    genesis: str = ""
+    admins: list[str] = []
+    """Fingerprints of the keys that are or were admins."""
+    records: list[AccessRecord] = []
+
+
+def reclaim_home(root: Path, copy: Path, mesh: str, node: str, trusted: TrustedAccess) -> list[str]:
     """Takes over the home `root`, and returns notices for the operator. `copy` holds root's copy of `config`."""
     home = Home.open(root)
     saved = Home.open(copy)
     _take_folder(root.resolve())
-    genesis = _trusted_genesis(home, saved, mesh, operators_genesis)
+    access = _verified_access(home, saved, mesh, trusted)
 
     node_folder = home.node_dir(mesh, node)
     parents = {root, home.state, node_folder.parent}
@@ -93,7 +110,8 @@ def reclaim_home(root: Path, copy: Path, mesh: str, node: str, operators_genesis
     )
     _filter_table(node_folder / "chains.db", feed_tables.TABLES, "meta", lambda key: key in KEPT_CHAIN_KEYS)
 
-    write_private(saved.mesh_genesis_file(mesh), genesis)
+    write_private(saved.mesh_genesis_file(mesh), access.genesis.encode())
+    AccessFile(saved, mesh).replace(access)
     rejected = _restore_config(home, saved, mesh, root / UNTRUSTED)
     notices += _replace_own_keys(home)
     if rejected:
@@ -191,16 +209,45 @@ def _filter_table(file: Path, schema: str, table: str, keeps: Callable[[str], bo
         db.executemany(f"INSERT INTO {table} VALUES (?, ?)", [row for row in rows if keeps(row[0])])
 
 
-def _trusted_genesis(home: Home, saved: Home, mesh: str, operators_genesis: bytes) -> bytes:
-    """Returns the mesh's first operators: from the host's file if the operator has the same, else from root's copy."""
-    if operators_genesis and operators_genesis == _content(home.mesh_genesis_file(mesh)):
-        return operators_genesis
-    genesis = _content(saved.mesh_genesis_file(mesh)) or operators_genesis
-    if not genesis:
+def _verified_access(home: Home, saved: Home, mesh: str, trusted: TrustedAccess) -> AccessSet:
+    """Builds the access set again from its signatures, without the inherited members that the agent has listed.
+
+    The agent's records come last, so that it can't slip in one of a revoked key. Raises LocalError if the result would
+    lack one of the operator's revocations or removals.
+    """
+    genesis = _trusted_genesis(home, saved, mesh, trusted)
+    saved_set = parse_access(_content(saved.mesh_access_file(mesh)), mesh, genesis) or AccessSet(
+        mesh, genesis
+    )
+    agents_set = parse_access(_content(home.mesh_access_file(mesh)), mesh, genesis) or AccessSet(
+        mesh, genesis
+    )
+    records = [*(entry.record for entry in saved_set.entries), *trusted.records]
+    access = AccessSet(mesh, genesis, (), saved_set.inherited).merged(records).access
+    is_complete = all(record.id in access.ids or not _is_removal(record, mesh) for record in trusted.records)
+    if not initial_state(genesis).roster or not is_complete:
         raise LocalError(
-            f"the first operators of {mesh} can't be verified; deploy from the machine that created the mesh"
+            f"the first operators of {mesh} can't be verified; copy meshes/{mesh}/genesis_operators from a root host "
+            "to your configuration folder, and deploy again"
         )
-    return genesis
+    return access.merged(entry.record for entry in agents_set.entries).access
+
+
+def _is_removal(record: AccessRecord, mesh: str) -> bool:
+    return is_removal(read_entry(record, mesh, checked=True))
+
+
+def _trusted_genesis(home: Home, saved: Home, mesh: str, trusted: TrustedAccess) -> str:
+    """Returns the mesh's first operators: those of root's copy and of the operator, and the admins that root has added.
+
+    The recovery of a lost admin key adds a line to the host's file, and later revocations depend on that line.
+    """
+    current = _content(home.mesh_genesis_file(mesh)).decode(errors="replace")
+    if current and current == trusted.genesis:
+        return current
+    added = [line.raw for line in parse_operators(current)[0] if line.key.fingerprint in trusted.admins]
+    saved_text = decode_text(_content(saved.mesh_genesis_file(mesh)))
+    return with_first_operators(saved_text, [*trusted.genesis.splitlines(), *added])
 
 
 def _restore_config(home: Home, saved: Home, mesh: str, untrusted: Path) -> list[str]:
@@ -216,7 +263,7 @@ def _restore_config(home: Home, saved: Home, mesh: str, untrusted: Path) -> list
         if path in kept:
             continue
         is_changed = path.is_file() and _content(path) != _content(saved.config / name)
-        if is_changed and name not in CLIENT_CACHES:
+        if is_changed and path.name not in CLIENT_CACHES:
             write_private(untrusted / name, _content(path))
             rejected.append(name)
         _restore_file(saved.config / name, path)
@@ -253,7 +300,7 @@ def _content(path: Path) -> bytes:
 
 def _replace_own_keys(home: Home) -> list[str]:
     """Replaces the host's own keys, which the agent's user could read. Returns a notice if a key has to stay."""
-    replaced = asyncio.run(replace_shared_keys(home))
+    replaced = replace_shared_keys(home)
     for backup in replaced.backups:
         backup.unlink()
     make_identity(home.client_key_file, CLIENT_KEY_COMMENT)
@@ -267,7 +314,8 @@ def _replace_own_keys(home: Home) -> list[str]:
 
 def main(root: str, copy: str, mesh: str, node: str) -> None:
     try:
-        notices = reclaim_home(Path(root), Path(copy), mesh, node, sys.stdin.buffer.read())
+        trusted = msgspec.json.decode(sys.stdin.buffer.read() or b"{}", type=TrustedAccess)
+        notices = reclaim_home(Path(root), Path(copy), mesh, node, trusted)
     except QuarterdeckError as error:
         sys.exit(str(error))
     except (OSError, sqlite3.Error) as error:

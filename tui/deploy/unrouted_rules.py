@@ -8,7 +8,6 @@ from collections.abc import Sequence
 from agent.spec.builtin_alerts import rules_without_receiver
 from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError
-from discovery.versions import runs_this_version
 from tui.deploy.membership import MeshMembership
 from tui.deploy.planned_host import PlannedHost
 from tui.ops.apply_spec import find_target, read_current
@@ -21,7 +20,7 @@ SPEC_TIMEOUT_S = 5.0
 
 async def name_unrouted_rules(membership: MeshMembership, plans: Sequence[PlannedHost]) -> bool:
     """Prints the rules if `plans` upgrades a host. Returns False if no agent could supply the spec."""
-    if all(plan.host.is_new or runs_this_version(plan.host.installed["row"] or {}) for plan in plans):
+    if not any(plan.changes_release for plan in plans):
         return True
     with log_and_ignore(logger, "reading the spec", QuarterdeckError):
         target = await find_target(await membership.client(), await membership.rows(), membership.mesh)

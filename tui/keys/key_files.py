@@ -86,7 +86,8 @@ def _is_encrypted(path: Path) -> bool:
 
 def _is_passphrase_error(error: Exception) -> bool:
     """Returns True if a key import failed because the passphrase was missing or wrong."""
-    return isinstance(error, asyncssh.KeyEncryptionError) or "passphrase" in str(error).lower()
+    text = str(error).lower()
+    return isinstance(error, asyncssh.KeyEncryptionError) or "passphrase" in text or "decrypt" in text
 
 
 def load_key_pair(path: Path) -> Any:

@@ -34,8 +34,8 @@ from tui.client.verified_client import Origin
 from tui.exit_codes import TIMED_OUT, Fail
 from tui.keys.known_hosts import KnownHost, KnownHosts
 from tui.keys.signers import KeySigner, choose_signer
-from tui.ops.access_change import require_done, send_access_op, send_removal
-from tui.ops.mesh_keys import POLL_EVERY_S, fetch_rotated_key
+from tui.ops.access_change import POLL_EVERY_S, require_done, send_access_op, send_removal
+from tui.ops.mesh_keys import fetch_rotated_key
 from tui.ops.op_result import SUCCESS_RESULTS, OpResult
 from tui.ops.revocation import revocation_fields
 from tui.ops.scope import Scope, require_mesh

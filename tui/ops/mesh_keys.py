@@ -2,75 +2,105 @@
 
 from __future__ import annotations
 
-import logging
-from typing import TYPE_CHECKING
+import os
+from typing import TYPE_CHECKING, TypedDict
 
 import msgspec
 
-from agent.core.api.admission import GENERATIONS_PER_ROTATION, JOIN, JoinBundle
-from agent.core.api.operations import INVITE, InviteResponse, SignedMessage
+from agent.core.api.admission import GENERATIONS_PER_ROTATION, INVITER, JOIN_KEYS, JoinBundle
+from agent.core.ops.access_args import REVOKED_MAX
 from agent.mesh.admission.bootstrap import make_join_bundle, replace_client_key_if_behind
 from agent.mesh.admission.genesis_file import trusted_first_keys
-from agent.mesh.admission.invitations import FIRST_KEYS_MAX, decode_token, encode_token
+from agent.mesh.admission.invitation_token import FIRST_KEYS_MAX, SECRET_BYTES, Token, encode_token, pack_host
 from agent.mesh.admission.keyring import KeyFile, pack_ring, unpack_ring
 from agent.process.event_log import wall_ms
 from agent.process.home import Home, read_identity
-from discovery.errors import QuarterdeckError
+from discovery.errors import QuarterdeckError, RemoteError
 from discovery.identity import Identity, verify
+from discovery.member import addr_text
 from discovery.rpc import Empty
 from tui.ops.scope import Scope, print_notice
 
 if TYPE_CHECKING:
     from tui.client.client import Client
 
-logger = logging.getLogger(__name__)
 
-INVITATION_TTL_MS = 600_000
-POLL_EVERY_S = 0.2
+class IssuedInvitation(TypedDict):
+    """The JSON of `qd invite`."""
 
-
-class IssuedInvitation(InviteResponse):
-    """An invitation, with the name and id of the node that issued it."""
-
+    token: str
+    mesh: str
+    addrs: list[str]
+    ttl_ms: int
+    expires_at_ms: int
+    open: int
+    op_id: str
     node: str
     id: str
+    secrets: bool
 
 
-async def request_invitation(scope: Scope, client: Client, ttl_ms: int) -> IssuedInvitation:
-    """Requests an invitation from the connected agent, and returns its token, addresses and lifetime."""
-    from tui.keys.signers import choose_signer, sign_op
+async def issue_invitation(scope: Scope, client: Client, ttl_ms: int, *, secrets: bool) -> IssuedInvitation:
+    """Signs an invitation through the connected agent, and returns its token."""
+    from tui.client.access_sync import exchange
+    from tui.ops.access_change import require_done, send_access_op
+    from tui.ops.admit_nodes import admit_inherited, verified_access
 
-    signer = await choose_signer(await scope.signer(), client, client.id, "invite")
-    op = await sign_op(client, signer, "invite", client.id, {"ttl_ms": ttl_ms})
-    request = SignedMessage(message=op.message, signature=op.signature)
-    response = await client.ask(INVITE, request)
-    return {**response, "node": client.name, "id": client.id}
+    inviter = await client.ask(INVITER, Empty())
+    access = await verified_access(client)
+    signer = await scope.signer()
+    first_keys = trusted_first_keys(scope.home, client.mesh, signer.fingerprint)
+    assert client.link.login.pub is not None
+    token = Token(
+        mesh=client.mesh,
+        host_pub=client.link.login.pub,
+        secret=os.urandom(SECRET_BYTES),
+        expires_s=0,
+        hosts=[(pack_host(host), port) for host, port in inviter.addrs],
+        first_keys=tuple(first_keys) if len(first_keys) <= FIRST_KEYS_MAX else (),
+    )
+    revoked = [key for key in access.state.cuts if key in access.state.recorded_cuts]
+    fields = {
+        "ttl_ms": ttl_ms,
+        "pub": token.key().pub,
+        "secrets": secrets,
+        "revoked": revoked[-REVOKED_MAX:],
+        "generation": inviter.generation,
+    }
+    result = await send_access_op(client, signer, "invite", fields, scope.timeout_s)
+    require_done(result, "invite")
+    # A new host inherits no members, so it would reject those that nobody has signed for.
+    await admit_inherited(scope, client)
 
-
-async def pin_first_keys(scope: Scope, token_text: str) -> str:
-    """Adds the trusted operator keys with which the mesh was founded to an invitation token.
-
-    The host that joins with the token then accepts no other keys as the mesh's first operators.
-    """
-    token = decode_token(token_text)
-    trusted = trusted_first_keys(scope.home, token.mesh, (await scope.signer()).fingerprint)
-    if len(trusted) > FIRST_KEYS_MAX:
-        logger.debug("not pinning %d founding keys: too many for a token", len(trusted))
-        return token_text
-    return encode_token(msgspec.structs.replace(token, first_keys=tuple(trusted)))
+    access, _ = await exchange(client, await verified_access(client))
+    invitation = access.state.invitations.get(str(result["op_id"]))
+    if invitation is None:
+        raise RemoteError(
+            f"invite: this machine doesn't know your key as an admin of {client.mesh}; copy "
+            f"meshes/{client.mesh}/genesis_operators from a host to this machine's configuration folder"
+        )
+    token = msgspec.structs.replace(
+        token, expires_s=invitation.expires_ms // 1000, record_id=invitation.record_id
+    )
+    return {
+        "token": encode_token(token),
+        "mesh": client.mesh,
+        "addrs": [addr_text(addr) for addr in inviter.addrs],
+        "ttl_ms": ttl_ms,
+        "expires_at_ms": invitation.expires_ms,
+        "open": inviter.open + 1,
+        "op_id": invitation.op_id,
+        "node": client.name,
+        "id": client.id,
+        "secrets": secrets,
+    }
 
 
 async def fetch_join_bundle(scope: Scope, client: Client) -> JoinBundle:
-    """Fetches the bundle that a new host needs to join, by requesting an invitation and redeeming it locally.
-
-    The new host itself may be unable to reach the inviting agent.
-    """
-    token = decode_token(str((await request_invitation(scope, client, INVITATION_TTL_MS))["token"]))
-    link = await client.log_in_again(token.key(), "join")
-    try:
-        return await link.call(JOIN, Empty())
-    finally:
-        await link.close()
+    """Returns the keys that a new host needs. A local agent has the same keys as this folder."""
+    if client.entry is not None:
+        return local_join_bundle(scope.home, client.mesh)
+    return await client.ask(JOIN_KEYS, Empty())
 
 
 def local_join_bundle(home: Home, mesh: str) -> JoinBundle:

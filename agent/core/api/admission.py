@@ -5,12 +5,15 @@ from typing import Annotated, TypedDict
 import msgspec
 from msgspec import Meta
 
+from agent.core.api.access import WireRecords
 from discovery.rpc import Empty, Method
 
 Pub = Annotated[bytes, Meta(min_length=32, max_length=32)]
 """An ed25519 public key."""
 Proof = Annotated[str, Meta(max_length=1024)]
 """A proof of the mesh key; see `discovery.links.key_proof`."""
+ADDRS_MAX = 4
+"""Maximum number of the inviter's addresses in a token."""
 GENERATIONS_PER_ROTATION = 2
 """The key ring's generation rises once when the new key is added, and again when the mesh switches to that key."""
 
@@ -28,6 +31,33 @@ class MeshPreview(msgspec.Struct, frozen=True, kw_only=True):
     wall_ms: int
     state: str
     """`open`, `used`, `expired` or `withdrawn`."""
+    invitation: str = ""
+    """Id of the `invite` op."""
+
+
+class Inviter(msgspec.Struct, frozen=True):
+    """What an invitation through this node needs."""
+
+    addrs: Annotated[list[tuple[str, int]], Meta(min_length=1, max_length=ADDRS_MAX)]
+    generation: int
+    """Generation of the node's key ring."""
+    open: int
+    """Number of the node's unused invitations."""
+
+
+class JoinRequest(msgspec.Struct, frozen=True):
+    """A signed `join` record. A `qd` of the previous release sends none."""
+
+    message: bytes = b""
+    signature: str = ""
+
+
+class PageRequest(msgspec.Struct, frozen=True):
+    start: Annotated[int, Meta(ge=0)]
+
+
+class AccessPage(msgspec.Struct, frozen=True):
+    records: WireRecords
 
 
 class JoinBundle(msgspec.Struct, frozen=True, kw_only=True):
@@ -38,12 +68,12 @@ class JoinBundle(msgspec.Struct, frozen=True, kw_only=True):
     identity: bytes
     """The identity key of the mesh, in OpenSSH format."""
     backbone: bytes | None
-    operators: list[str]
-    """Always empty, and ignored. The previous release requires the key."""
     seeds: list[tuple[str, int]]
     """Last known addresses of members."""
     genesis: str = ""
     """The mesh's initial list of operators."""
+    access: list[tuple[bytes, str, int]] = []
+    """The mesh's access records. `qd` adds them, because they may not fit into one response."""
 
 
 class MemberKeyStatus(TypedDict):
@@ -101,8 +131,16 @@ class VouchResponse(msgspec.Struct, frozen=True):
 
 ADMISSION = Method("admission", Empty, MeshPreview)
 """Describes the mesh to the holder of an invitation, which stays valid."""
-JOIN = Method("join", Empty, JoinBundle)
+JOIN = Method("join", JoinRequest, JoinBundle)
 """Redeems the invitation with which the caller logged in."""
+JOINED_ACCESS = Method("joined_access", PageRequest, AccessPage)
+"""Returns the next of the mesh's access records to a caller that has just joined."""
+JOIN_KEYS = Method("join_keys", Empty, JoinBundle)
+"""Returns the keys for a new host to an admin of the mesh."""
+INVITER = Method("inviter", Empty, Inviter)
+"""Returns this node's part of a token. Refuses if the node can't take another invitation."""
+INVITE = Method("invite", Empty, Empty)
+"""Tells a `qd` of the previous release that it is too old."""
 KEYS = Method("keys", Empty, KeysResponse)
 """Returns the progress of the key rotation, as this node knows it."""
 OWN_KEPT_OUT = Method("own_kept_out", Empty, KeptOutNodes)

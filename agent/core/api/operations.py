@@ -103,25 +103,9 @@ class KnownKeysResponse(TypedDict):
     """One entry per requested key, in the same order."""
 
 
-class InvitationToken(TypedDict):
-    token: str
-    mesh: str
-    addrs: list[str]
-    ttl_ms: int
-    expires_at_ms: int
-    open: int
-    """Number of unused invitations at this node."""
-
-
-class InviteResponse(InvitationToken):
-    op_id: str | None
-
-
 CHALLENGE = Method("challenge", TargetRequest, Challenge)
 """Returns what a client needs to sign an operation for the target."""
 KNOWN_KEYS = Method("known_keys", KnownKeysRequest, KnownKeysResponse)
 """Returns the roles of public keys at the target, so that a client can choose among the keys of an ssh-agent."""
 OP = Method("op", OpRequest, OpResponse)
 """Authorizes and applies a signed operation at its target."""
-INVITE = Method("invite", SignedMessage, InviteResponse)
-"""Returns a token with which one host can join the mesh."""

@@ -25,6 +25,17 @@ class _Stored(AccessSummary):
     inherited: list[InheritedMember]
 
 
+def parse_access(data: bytes, mesh: str, genesis: str) -> AccessSet | None:
+    """Returns the set in the content of a file, without verifying its signatures. Returns None if the content is damaged."""
+    try:
+        stored = msgspec.json.decode(data, type=_Stored)
+        entries = [read_entry(record, mesh, checked=True) for record in stored.records]
+    except (msgspec.MsgspecError, ValueError, QuarterdeckError):
+        logger.debug("mesh %s: the access file is damaged", mesh)
+        return None
+    return AccessSet(mesh, genesis, entries, stored.inherited)
+
+
 class AccessFile:
     """Reads and writes the file. Its signatures were verified when they arrived, so only the folder's owner may write it."""
 
@@ -41,16 +52,12 @@ class AccessFile:
         """Returns the stored set, or None if the file is missing or damaged. Raises LocalError if it can't be opened."""
         genesis = load_genesis(self._home, self._mesh)
         try:
-            stored = msgspec.json.decode(self.path.read_bytes(), type=_Stored)
-            entries = [read_entry(record, self._mesh, checked=True) for record in stored.records]
+            data = self.path.read_bytes()
         except FileNotFoundError:
             return None
         except OSError as error:
             raise LocalError(f"{self.path}: {error.strerror}; make it a file that you can read") from error
-        except (msgspec.MsgspecError, ValueError, QuarterdeckError):
-            logger.debug("mesh %s: the access file is damaged", self._mesh)
-            return None
-        return AccessSet(self._mesh, genesis, entries, stored.inherited)
+        return parse_access(data, self._mesh, genesis)
 
     def read(self) -> AccessSet:
         """Returns the stored set. A lost set is empty, and the next exchange with a host fills it again."""

@@ -1,7 +1,6 @@
 """Creates the key files of a new mesh on this machine, or stores the files received through an invitation.
 
-All functions are idempotent: existing files are validated, and missing files are created. Having a mesh's keys is all
-that a machine needs to run nodes of that mesh; there is no central registry.
+All functions are idempotent: existing files are validated, and missing files are created.
 """
 
 from __future__ import annotations
@@ -10,15 +9,20 @@ import base64
 import contextlib
 import getpass
 import itertools
+import logging
 import socket
 from collections.abc import Sequence
 from pathlib import Path
 
 import msgspec
 
+from agent.chain.admin.access_record import AccessRecord
+from agent.chain.admin.access_set import AccessSet
 from agent.core.api.admission import JoinBundle, MeshPreview
 from agent.core.api.greet import SEEDS_MAX
 from agent.core.settings.option_parsers import host_port
+from agent.mesh.admission.access_file import AccessFile
+from agent.mesh.admission.access_handover import handed_over
 from agent.mesh.admission.genesis_file import load_genesis, require_genesis
 from agent.mesh.admission.invitations import key_checksum
 from agent.mesh.admission.key_replacement import CLIENT_KEY_COMMENT, replace_client_key
@@ -34,11 +38,14 @@ from agent.process.home import (
     write_private,
 )
 from agent.process.system.textfiles import read_editable_file
+from discovery.error_log import log_and_ignore
 from discovery.errors import LocalError, Refused
-from discovery.identity import Identity, check_mesh, openssh_line, verify
+from discovery.identity import Identity, check_mesh, id_text, openssh_line, verify
 from discovery.member import Addr, addr_text
-from discovery.sshkey import pub_fingerprint
+from discovery.sshkey import blob_of, fingerprint
 from discovery.text import os_text
+
+logger = logging.getLogger(__name__)
 
 
 class BootstrapPlan(msgspec.Struct, frozen=True):
@@ -53,15 +60,16 @@ class BootstrapPlan(msgspec.Struct, frozen=True):
 
 
 def create_mesh(
-    home: Home, mesh: str, operator_name: str = "", *, with_operator: bool = True
+    home: Home, mesh: str, operator_name: str = "", *, with_operator: bool = True, admin: str | None = None
 ) -> BootstrapPlan:
     """Creates the missing key files of a mesh on this machine, and makes the local operator its first admin.
 
     The backbone key is shared between meshes, the mesh key encrypts gossip, and the mesh identity signs for the mesh.
     The client key is for logins, and the operator key signs commands.
 
-    `with_operator=False` omits the operator key and its admin entry, for a machine that already has the mesh. Raises
-    LocalError if the name is invalid or an existing key is unusable. Files created before the error are kept.
+    `with_operator=False` omits the operator key and its admin entry, for a machine that already has the mesh. The public
+    key `admin` becomes the first admin instead of an operator key. Raises LocalError if the name is invalid or an existing
+    key is unusable. Files created before the error are kept.
     """
     check_mesh(mesh)
     for directory in (home.config, home.state, home.run):
@@ -92,20 +100,21 @@ def create_mesh(
     if not with_operator:
         return BootstrapPlan(mesh, existed, tuple(new_files), "")
 
-    operator_name = operator_name or key_comment()
-    operator = ensure_identity(home.operator_key_file, operator_name)
-    # The user may have removed the line of an existing key, and joining a mesh again must not restore it.
-    needs_line = not existed or home.operator_key_file in new_files or not home.operators_file.exists()
-    if needs_line and add_operator(home, openssh_line(operator.pub), "admin", operator_name):
-        new_files.append(home.operators_file)
+    if admin is None:
+        operator_name = operator_name or key_comment()
+        operator_line = openssh_line(ensure_identity(home.operator_key_file, operator_name).pub)
+        # The user may have removed the line of an existing key, and joining a mesh again must not restore it.
+        needs_line = not existed or home.operator_key_file in new_files or not home.operators_file.exists()
+        if needs_line and add_operator(home, operator_line, "admin", operator_name):
+            new_files.append(home.operators_file)
+        admin = f"{operator_line} {operator_name}"
 
     # The genesis file lists the founding operators, so it is written only for a new mesh.
     genesis = home.mesh_genesis_file(mesh)
     if not existed and not genesis.exists():
-        line = f'environment="QD_ROLE=admin" {openssh_line(operator.pub)} {operator_name}\n'
-        write_private(genesis, line.encode())
+        write_private(genesis, f'environment="QD_ROLE=admin" {admin}\n'.encode())
         new_files.append(genesis)
-    return BootstrapPlan(mesh, existed, tuple(new_files), pub_fingerprint(operator.pub))
+    return BootstrapPlan(mesh, existed, tuple(new_files), fingerprint(blob_of(admin)))
 
 
 def add_operator(home: Home, key_line: str, role: str, comment: str) -> bool:
@@ -140,7 +149,6 @@ def make_join_bundle(home: Home, mesh: str, ring: bytes, seeds: Sequence[Addr]) 
         ring=ring,
         identity=identity.to_openssh(),
         backbone=backbone,
-        operators=[],
         seeds=list(seeds)[:SEEDS_MAX],
         genesis=require_genesis(home, mesh),
     )
@@ -217,8 +225,7 @@ def join_mesh(
     """Stores the keys received from an inviter, and creates the client key and, if `with_operator`, the operator key.
 
     `inviter_addrs` are the addresses at which the inviter responded, best first. The mesh key is the last received file
-    to be written, so that no node starts with incomplete data. `bundle.operators` is ignored, because the mesh's
-    operators come from its genesis and its replicated admin log.
+    to be written, so that no node starts with incomplete data.
 
     Raises LocalError if a file can't be written, and RemoteError or Refused if the bundle is invalid.
     """
@@ -253,6 +260,8 @@ def join_mesh(
     if bundle.genesis and not load_genesis(home, mesh):
         write_if_changed(genesis, bundle.genesis.encode())
 
+    _store_access(home, bundled_access(mesh, bundle))
+
     seeds = _merge_seeds(inviter_addrs, bundle.seeds, read_seeds(home, mesh))
     write_if_changed(home.mesh_seeds_file(mesh), _format_seeds(seeds))
 
@@ -277,6 +286,31 @@ def join_mesh(
         seeds,
         local_setup.operator_fingerprint,
     )
+
+
+def bundled_access(mesh: str, bundle: JoinBundle) -> AccessSet:
+    """Returns the access set of those of a bundle's records that are valid."""
+    return AccessSet(mesh, bundle.genesis).merged(AccessRecord(*fields) for fields in bundle.access).access
+
+
+def _store_access(home: Home, received: AccessSet) -> None:
+    nodes = local_nodes(home, received.mesh)
+    AccessFile(home, received.mesh).update(lambda own: handed_over(own, received, nodes))
+
+
+def local_nodes(home: Home, mesh: str) -> dict[str, str]:
+    """Returns the folder name of each of the mesh's nodes on this machine, by node id."""
+    nodes = {}
+    for key_file in sorted((home.state / mesh).glob("*/identity_ed25519")):
+        # A node with a damaged key can't be a member.
+        with log_and_ignore(logger, "reading a node key", LocalError):
+            nodes[id_text(read_identity(key_file, "node key").id)] = key_file.parent.name
+    return nodes
+
+
+def store_joined_key(home: Home, mesh: str, key: Identity) -> None:
+    """Leaves a node key for the next agent that starts without an admission. Raises LocalError if that fails."""
+    _write(home.joined_key_file(mesh), key.to_openssh())
 
 
 def replace_client_key_if_behind(home: Home, mesh: str, generation: int) -> bool:

@@ -8,11 +8,13 @@ import msgspec
 
 from agent.chain.admin.genesis import without_redundant_admins
 from agent.context.node_context import NodeContext
-from agent.core.api.admission import JoinBundle
+from agent.core.api.admission import JoinBundle, MeshPreview
 from agent.core.api.greet import SEEDS_MAX
 from agent.mesh.admission.bootstrap import make_join_bundle
-from agent.mesh.admission.invitations import MeshFacts, key_checksum
+from agent.mesh.admission.invitations import key_checksum
 from agent.mesh.admission.key_rotation import KeyRotation
+from agent.mesh.admission.keyring import Ring
+from agent.process.event_log import wall_ms
 from agent.process.home import read_secret
 from agent.process.system.addresses import is_loopback
 from discovery.errors import LocalError, Refused
@@ -41,7 +43,11 @@ class JoinBundles:
         self._own_addrs = own_addrs
         self._has_signed = has_signed
 
-    def preview(self) -> MeshFacts:
+    @property
+    def ring(self) -> Ring:
+        return self._keys.ring
+
+    def preview(self, state: str, invitation: str) -> MeshPreview:
         """Returns the names and key checksums with which a host checks whether it can join.
 
         Raises Refused `incomplete` if a key file is unreadable.
@@ -54,13 +60,16 @@ class JoinBundles:
             pub = self._context.mesh_identity().pub
         except LocalError as error:
             raise Refused("incomplete", str(error)) from error
-        return {
-            "mesh": self._context.mesh,
-            "node": self._context.name,
-            "mesh_pub": pub,
-            "ring": self._keys.ring.order,
-            "backbone": backbone_checksum,
-        }
+        return MeshPreview(
+            mesh=self._context.mesh,
+            node=self._context.name,
+            mesh_pub=pub,
+            ring=self.ring.order,
+            backbone=backbone_checksum,
+            wall_ms=wall_ms(),
+            state=state,
+            invitation=invitation,
+        )
 
     def bundle(self) -> JoinBundle:
         """Returns the keys, seeds and first operators for a new host. Raises Refused `incomplete` if a file is missing."""

@@ -21,8 +21,9 @@ from agent.mesh.admission.key_replacement import replace_client_key, replace_ope
 from agent.process.event_log import wall_ms
 from agent.process.home import Home, read_identity, write_private
 from agent.process.home.own_keys import key_fingerprint
+from agent.secrets.envelope import readdress
 from discovery.error_log import log_and_ignore
-from discovery.errors import LocalError, Refused
+from discovery.errors import LocalError, Refused, RemoteError
 from discovery.identity import Identity, id_text
 
 logger = logging.getLogger(__name__)
@@ -54,10 +55,11 @@ def replace_node_key(home: Home, mesh: str, node: str, new_identity: Identity | 
                 "runs", f"{node}: still running; stop its service, or `qd kill {node}`, and try again"
             ) from error
 
-        old_id = None
+        old_identity = None
         new_identity = new_identity or Identity.generate()
         with log_and_ignore(logger, "reading the old node key", LocalError):
-            old_id = id_text(read_identity(key_file, "node key").id)
+            old_identity = read_identity(key_file, "node key")
+        old_id = id_text(old_identity.id) if old_identity else None
 
         facts = read_facts(folder / "journal.db")
         backup_suffix = f"former-{wall_ms()}"
@@ -76,6 +78,8 @@ def replace_node_key(home: Home, mesh: str, node: str, new_identity: Identity | 
                     (folder / f"journal.db{suffix}").rename(folder / f"journal.db.{backup_suffix}{suffix}")
             next_journal.rename(folder / "journal.db")
             write_private(key_file, new_identity.to_openssh())
+            if old_identity is not None:
+                _readdress_secrets(folder / "secrets", old_identity, new_identity)
             (folder / REFUSED_COPY).unlink(missing_ok=True)
             (folder / "identity_ed25519.pub").write_text(new_identity.pub_openssh(f"node of {mesh}") + "\n")
         except OSError as error:
@@ -83,6 +87,13 @@ def replace_node_key(home: Home, mesh: str, node: str, new_identity: Identity | 
                 f"{folder}: {error.strerror}; it needs a writable disk with free space"
             ) from error
     return Rekeyed(old_id, id_text(new_identity.id))
+
+
+def _readdress_secrets(folder: Path, old: Identity, new: Identity) -> None:
+    """Encrypts the node's secrets for its new key, because no other host may have them."""
+    for path in folder.glob("[!.]*"):
+        with log_and_ignore(logger, "encrypting a secret for the new key", RemoteError):
+            write_private(path, readdress(path.read_bytes(), old, new.pub))
 
 
 class SharedKeys(NamedTuple):
@@ -95,7 +106,7 @@ class SharedKeys(NamedTuple):
     """The meshes that list the operator key, which prevented its replacement."""
 
 
-async def replace_shared_keys(home: Home) -> SharedKeys:
+def replace_shared_keys(home: Home) -> SharedKeys:
     """Replaces the client key, and the operator key unless a mesh lists it. Raises LocalError."""
     operator_key = key_fingerprint(home.operator_key_file)
     listed_by = [mesh for mesh in home.meshes() if operator_key in AccessFile(home, mesh).read().state.roster]
@@ -109,13 +120,3 @@ async def replace_shared_keys(home: Home) -> SharedKeys:
             f"{home.config}: {error.strerror}; it needs a writable disk with free space"
         ) from error
     return SharedKeys(list(filter(None, backups)), operator_key if listed_by else None, listed_by)
-
-
-def local_nodes(home: Home, mesh: str) -> dict[str, str]:
-    """Returns the folder name of each of the mesh's nodes on this machine, by node id."""
-    nodes = {}
-    for key_file in sorted((home.state / mesh).glob("*/identity_ed25519")):
-        # A node with a damaged key can't be a member.
-        with log_and_ignore(logger, "reading a node key", LocalError):
-            nodes[id_text(read_identity(key_file, "node key").id)] = key_file.parent.name
-    return nodes

@@ -11,7 +11,7 @@ from typing import cast
 
 from agent.chain.journal.journal import Handover
 from agent.context.node_context import NodeContext
-from agent.core.ops.access_args import Invite, LockOutArgs
+from agent.core.ops.access_args import LockOutArgs
 from agent.core.ops.message import VERBS, Op
 from agent.core.ops.op_args import Forget, Retire
 from agent.core.ops.order_args import OrderArgs
@@ -95,7 +95,7 @@ class NodeHandlers:
             "kill": Handler(self._kill),
             "order": Handler(check=lambda op: check_order(op.args_as(OrderArgs))),
             "forget": Handler(self._forget),
-            "invite": Handler(self._invite),
+            "invite": Handler(self._invitations.announce),
             "tag": Handler(self._tag, self._tags.check),
             "rotate_key": Handler(self._rotate_key),
             "lock_out": Handler(check=self._check_lock_out),
@@ -118,9 +118,6 @@ class NodeHandlers:
             f"{name} was removed from the list, but is still a member and can return; "
             f"`qd forget {name} --stolen` ends its membership"
         )
-
-    async def _invite(self, op: Op, by: str) -> None:
-        self._invitations.reserve_token(op.op_id, op.args_as(Invite).ttl_ms, by)
 
     async def _tag(self, op: Op, by: str) -> str | None:
         return await self._tags.change(op)

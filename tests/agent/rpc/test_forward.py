@@ -121,7 +121,7 @@ def test_challenge_after_many_attempts_is_not_ahead_of_target() -> None:
     me: Any = SimpleNamespace(local=SimpleNamespace(record=None))
     slow = Slow(me, me, me, me)
     single: Any = SimpleNamespace(refuse_twins=lambda *_: None)
-    ops = OpMethods(me, me, slow, processor=me, authority=me, invitations=me, duplicates=single)
+    ops = OpMethods(me, me, slow, processor=me, authority=me, duplicates=single, access=me)
     answer = asyncio.run(ops.challenge(link("home"), {"target": id_text(OTHER)}))
     assert 999_000 < answer["wall_ms"] <= 1_000_000 - 100
     assert (answer["nonce"], answer["route"]) == ("n", "relay")

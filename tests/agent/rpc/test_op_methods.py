@@ -6,13 +6,11 @@ from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
 
-from agent.core.api.operations import INVITE
 from agent.core.ops.message import NAMESPACE
 from agent.rpc.op_methods import OpMethods
 from discovery import sshsig
-from discovery.errors import Refused, RemoteError, Unreachable
+from discovery.errors import Refused, Unreachable
 from discovery.identity import id_text
-from discovery.sshkey import blob_of
 from tests.agent.chain.chain_records import NODES, OPS1, mesh_op
 from tests.refusals import refusal_code
 
@@ -25,10 +23,9 @@ class Node:
         self.submit = AsyncMock(return_value={"result": "done", "op_id": "id"})
         self.call_with_retries = AsyncMock(return_value=({"result": "done"}, "relay"))
         self.resolve_target = AsyncMock(return_value=target)
-        self.claim_token = AsyncMock(return_value={})
         self.refuse_twins = Mock(side_effect=Refused("twins", "two hosts have this key"))
         self.methods = OpMethods(
-            self.context, Mock(), self, processor=self, authority=None, invitations=self, duplicates=self
+            self.context, Mock(), self, processor=self, authority=None, duplicates=self, access=self
         )
 
 
@@ -44,7 +41,6 @@ def signed(verb, **args):
 
 def test_op_is_submitted_with_its_address_and_content_unless_it_has_its_own_method():
     node = Node()
-    assert refusal_code(node.methods.op, LINK, signed("invite", ttl_ms=1000)) == "unsupported"
     assert refusal_code(node.methods.op, LINK, signed("run", argv=["uptime"])) == "unsupported"
     request = signed("cordon")
     assert asyncio.run(node.methods.op(LINK, request))["route"] == "local"
@@ -67,15 +63,3 @@ def test_forwarded_op_is_unchanged_and_recorded_unless_it_never_left():
 
 def test_target_that_shares_its_key_with_a_clone_gives_no_challenge():
     assert refusal_code(Node(Mock(id=2)).methods.challenge, LINK, {"target": id_text(2)}) == "twins"
-
-
-def test_token_is_issued_only_for_an_accepted_op_and_is_bound_to_its_signer():
-    node = Node()
-    request = signed("invite", ttl_ms=1000)
-    asyncio.run(node.methods.invite(LINK, request))
-    assert node.submit.await_args.args[3] == "192.0.2.7"
-    node.submit.return_value = {"result": "refused", "code": "role", "reason": "no", "op_id": "id"}
-    assert refusal_code(node.methods.invite, LINK, request) == "role"
-    with pytest.raises(RemoteError, match="invalid request"):
-        INVITE.decode_request({"ttl_ms": 1000})
-    node.claim_token.assert_awaited_once_with("id", "SHA256:x", blob_of(OPS1.pub_openssh()))

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from agent.mesh.admission.invitations import decode_token, encode_token
+from agent.mesh.admission.invitation_token import decode_token, encode_token
 from agent.process.home import Home
 from discovery.errors import LocalError, QuarterdeckError
 from tests.fleet.harness import Fleet

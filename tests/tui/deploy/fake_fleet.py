@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import hashlib
 import json
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from dataclasses import dataclass, field
@@ -14,17 +13,24 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
+from agent.chain.admin.access_record import AccessRecord, access_message, signed_record
+from agent.chain.admin.access_set import AccessSet
 from agent.chain.admin.admin_state import parse_grant
-from agent.core.api.admission import KEYS
+from agent.core.api.access import MEMBERS, UnsignedNode, UnsignedNodes
+from agent.core.api.greet import GREET
 from agent.core.lists.list_spec import ListSpec
 from agent.core.lists.listing import Listing
 from agent.core.lists.nodes import ListedNode, decode_node
 from agent.core.lists.operators import OPERATORS
+from agent.core.ops.message import NAMESPACE
+from agent.mesh.admission.access_file import AccessFile
 from agent.mesh.admission.bootstrap import make_join_bundle
 from agent.mesh.admission.genesis_file import first_operators
-from agent.mesh.admission.keyring import Ring, StoredRing, format_key_file, pack_ring, parse_key_file
+from agent.mesh.admission.keyring import pack_ring, parse_key_file
+from agent.process.event_log import wall_ms
 from agent.process.home import Home, read_identity
 from discovery.errors import Refused
+from discovery.identity import Identity
 from discovery.rpc import Declaration
 from discovery.versions import LEVEL
 from tests.tui.deploy.fake_host import OLD, FakeHost, OrderFailed, archive
@@ -32,11 +38,14 @@ from tests.virtual_clock import InlineLoop
 from tui.cli.commands.setup.deploy import deploy
 from tui.cli.commands.setup.undeploy import undeploy
 from tui.client.any_host import HostsUnreachable
-from tui.deploy import host_scripts, membership, python_choice, ssh_login
+from tui.deploy import admissions, host_scripts, membership, python_choice, ssh_login
 from tui.deploy.packages import Bundle
 from tui.deploy.python_archive import PythonArchive
 from tui.deploy.sudo import Sudo
 from tui.keys.known_hosts import KnownHost
+from tui.ops import admit_nodes
+from tui.ops.access_change import Spread
+from tui.ops.admit_nodes import id_of
 from tui.ops.scope import Scope
 
 PYTHON = "3.13.1-cccc"
@@ -49,8 +58,6 @@ class AdminChain:
 
     grants: list[str] = field(default_factory=list)
     revoked: list[str] = field(default_factory=list)
-    stolen: list[str] = field(default_factory=list)
-    audit: list[dict[str, Any]] = field(default_factory=list)
 
 
 class FakeSsh:
@@ -135,7 +142,7 @@ class FakeClient(contextlib.AbstractAsyncContextManager["FakeClient"]):
         self.id = host.id
         self.name = host.name
         self.mesh = "lab"
-        self.hello = fleet.row(host)
+        self.hello = fleet.row(host) | ({} if host.agent.version in fleet.without_access else {"access": b""})
         self._agent = host.agent
 
     @property
@@ -148,30 +155,38 @@ class FakeClient(contextlib.AbstractAsyncContextManager["FakeClient"]):
     async def __aexit__(self, *_: object) -> None:
         await self.close()
 
-    async def verify_agent(self, warn: object, without: object) -> None:
-        """Accepts the agent. `tests/fleet/test_witnesses.py` tests the votes."""
+    def access_sync(self) -> None:
+        """No other host is asked. tests/fleet tests the comparison."""
+
+    async def verify_agent(self, warn: object) -> AccessSet:
+        """Exchanges records with the agent, and returns the operator's set."""
+        own_file = AccessFile(self.fleet.home, "lab")
+        access = self.fleet.access_of(self.host)
+        if own_file.read().genesis:
+            access = own_file.add(access.records).access
+            self.fleet.store(self._peers(), access.records)
+        if self.id in access.state.removed:
+            raise Refused("unverified", f"{self.name}: was removed")
+        return access
 
     async def nodes(self, mesh: str) -> list[ListedNode]:
         return [decode_node(row) for row in self._node_rows()]
 
     def _node_rows(self) -> list[dict[str, Any]]:
         assert not self.closed
+        return [self.fleet.row(host) for host in self._peers()]
+
+    def _peers(self) -> list[FakeHost]:
+        """Returns the running hosts that the agent sees, including its own."""
         fleet = self.fleet
         if self.name in fleet.isolated:
-            return [fleet.row(self.host)]
-        return [fleet.row(host) for host in self._running(same_key=True)]
-
-    def _running(self, same_key: bool) -> list[FakeHost]:
-        hosts = [
-            host for host in self.fleet.hosts.values() if host.agent and host.name not in self.fleet.isolated
-        ]
-        return [host for host in hosts if (host.loaded_key == self.host.loaded_key) == same_key]
+            return [self.host]
+        hosts = [host for host in fleet.hosts.values() if host.agent and host.name not in fleet.isolated]
+        removed = fleet.access_of(self.host).state.removed
+        return [host for host in hosts if host is self.host or host.id not in removed]
 
     async def parts(self, method: Declaration[Any, Any], params: dict[str, Any]) -> list[dict[str, Any]]:
-        stolen = self.fleet.admin_chains[self.name].stolen
-        cut_off = [host for host in self._running(same_key=False) if host.id not in stolen]
-        away = [self.fleet.row(host) | {"away": True, "state": "dead"} for host in cut_off]
-        return [{"rows": self._node_rows() + away + self.fleet.away_rows}]
+        return [{"rows": self._node_rows() + self.fleet.away_rows}]
 
     async def fetch(self, spec: ListSpec, *_: object) -> Listing:
         if spec is not OPERATORS:
@@ -186,28 +201,26 @@ class FakeClient(contextlib.AbstractAsyncContextManager["FakeClient"]):
             for key, grant in grants.items()
         ]
         rows += [{"fingerprint": key, "revoked": {"by": "ops"}} for key in chain.revoked]
-        return Listing(
-            rows, more={"stolen": chain.stolen, "own_keys": self.fleet.own_keys}, row_type=spec.row
-        )
-
-    async def audit(self, mesh: str) -> dict[str, Any]:
-        return {"rows": self.fleet.admin_chains[self.name].audit}
+        return Listing(rows, more={"own_keys": self.fleet.own_keys}, row_type=spec.row)
 
     async def node(self, node: str) -> dict[str, Any]:
         return self.fleet.node_page
 
-    async def call(self, method: Declaration[Any, Any], params: dict[str, Any]) -> None:
+    async def call(self, method: Declaration[Any, Any], params: dict[str, Any], *_: float) -> None:
+        if method is not GREET:
+            raise Refused("unknown_method", method.name)
         addresses = [address for addrs in params.values() for address, _ in addrs]
         await self.fleet.record(f"{self.name} {method.name} {' '.join(addresses)}")
 
-    async def ask(self, method: Declaration[Any, Any], params: dict[str, Any]) -> dict[str, Any]:
-        if method is KEYS:
-            return {"generation": parse_key_file(self.host.loaded_key, "lab").ring.generation}
-        return {"name": params["name"].removeprefix("id-"), "incarnation": 7}
+    async def ask(self, method: Declaration[Any, Any], params: dict[str, Any]) -> Any:
+        if method is MEMBERS:
+            signed = self.fleet.access_of(self.host).state.members
+            return UnsignedNodes([node for node in self.fleet.inherited if id_of(node.pub) not in signed], [])
+        return {"name": self.fleet.name_of(params["name"]), "incarnation": 7}
 
     async def act(self, verb: str, target: str, fields: dict[str, Any]) -> dict[str, Any]:
         self.fleet.operations.append((verb, target, fields))
-        await self.fleet.record(f"{target.removeprefix('id-')} {verb}")
+        await self.fleet.record(f"{self.fleet.name_of(target)} {verb}")
         return {"result": "done", "code": None, "reason": None} | self.fleet.op_results.get(verb, {})
 
 
@@ -237,6 +250,9 @@ class FakeFleet:
         self.away_rows: list[dict[str, Any]] = []
         self.chains: list[dict[str, Any]] = []
         self.admin_chains = {name: AdminChain() for name in self.hosts}
+        self.inherited: list[UnsignedNode] = []
+        self.without_access = {TOO_OLD}
+        """The versions whose agents have no access set."""
         self.own_keys: dict[str, str] = {}
         self.refusing: set[str] = set()
         """Hosts whose agent refuses the operator's key."""
@@ -254,7 +270,10 @@ class FakeFleet:
         patch.setattr(ssh_login, "login", self._login)
         patch.setattr(membership, "attach_any", self._attach)
         patch.setattr(membership, "attach_nearby", do_nothing)
-        patch.setattr(membership, "fetch_join_bundle", self._invite)
+        patch.setattr(admissions, "fetch_join_bundle", self._join_keys)
+        patch.setattr(admissions, "exchange", self._exchange)
+        patch.setattr(admissions, "remove_nodes", self._remove_nodes)
+        patch.setattr(admit_nodes, "send_access_op", self._send_access_op)
         patch.setattr(membership, "POLL_INTERVAL_S", 1.0)
         patch.setattr("tui.keys.signers.agent_keys", no_keys)
         patch.setattr("tui.ops.sender.OpSender", lambda client, signer: client)
@@ -292,30 +311,51 @@ class FakeFleet:
             raise Refused("login", "unknown key")
         raise HostsUnreachable("no host answers")
 
-    async def _invite(self, scope: Scope, client: FakeClient) -> Any:
+    async def _join_keys(self, scope: Scope, client: FakeClient) -> Any:
         """Returns the bundle of the responding agent: its host's files, and the key that it runs with."""
-        await self.record(f"{client.name} invite")
+        await self.record(f"{client.name} keys")
         home = Home.open(client.host.home)
         identity = read_identity(home.mesh_identity_file("lab"), "identity")
         ring = pack_ring(parse_key_file(client.host.loaded_key, "lab"), identity.sign, 0)
         return make_join_bundle(home, "lab", ring, [])
 
-    def rotate_key(self, names: str, generation: int, signer: str | None = "SHA256:ops") -> str:
-        """Gives only these hosts a new key, and returns the key file's text. Without `signer`, no admin has signed."""
-        ring = Ring(mesh="lab", generation=generation, primary=hashlib.sha256(names.encode()).digest())
-        text = format_key_file(StoredRing(ring, {}))
-        record = {
-            "op": "rotate_key",
-            "op_id": f"{names} {generation}",
-            "result": "done",
-            "fingerprint": signer,
-        }
+    async def _exchange(self, client: FakeClient, access: AccessSet) -> tuple[AccessSet, frozenset[bytes]]:
+        return access.merged(self.access_of(client.host).records).access, frozenset()
+
+    async def _send_access_op(
+        self, client: FakeClient, signer: Any, verb: str, fields: Any, timeout_s: float
+    ) -> Any:
+        await self.record(f"{client.name} {verb}-nodes")
+        message = access_message(verb, "lab", fields, wall_ms())
+        record = AccessRecord(message, await signer.sign(message, NAMESPACE))
+        for error in self.access_of(client.host).merged([record]).refused:
+            raise error
+        self.store(client._peers(), [record])
+        await client.verify_agent(print)
+        return {"result": "done"}
+
+    async def _remove_nodes(self, client: FakeClient, signer: Any, nodes: Any, timeout_s: float) -> Spread:
+        await self._send_access_op(client, signer, "remove", {"nodes": sorted(nodes)}, timeout_s)
+        return Spread()
+
+    def access_of(self, host: FakeHost) -> AccessSet:
+        return AccessFile(Home.open(host.home), "lab").read()
+
+    def store(self, hosts: Sequence[FakeHost], records: Sequence[AccessRecord]) -> None:
+        for host in hosts:
+            if host.key_file.exists():
+                AccessFile(Home.open(host.home), "lab").add(records)
+
+    def sign(self, names: str, verb: str, key: Identity | None = None, **args: object) -> None:
+        """Stores a record on these hosts, of which `desk` is the operator's machine. By default, the operator signs."""
+        key = key or read_identity(self.home.operator_key_file, "key")
+        record = signed_record(key, verb, "lab", args, wall_ms())
         for name in names.split():
-            self.hosts[name].key_file.write_text(text)
-            self.hosts[name].loaded_key = text
-            if signer is not None:
-                self.admin_chains[name].audit.append(record)
-        return text
+            home = self.home if name == "desk" else Home.open(self.hosts[name].home)
+            assert AccessFile(home, "lab").add([record]).added
+
+    def name_of(self, node: str) -> str:
+        return next((host.name for host in self.hosts.values() if host.id == node), node)
 
     async def record(self, event: str) -> None:
         """Records a request, lets the other hosts proceed, and raises an injected error."""
@@ -329,7 +369,7 @@ class FakeFleet:
     def row(self, host: FakeHost) -> dict[str, Any]:
         """Returns a running host as the mesh lists it."""
         defaults = {"away": False, "host": host.name, "cordoned": False, "maintenance": "active"}
-        level = 6 if host.agent.version == TOO_OLD else LEVEL
+        level = 6 if host.agent.version == TOO_OLD else LEVEL - (host.agent.version in self.without_access)
         return {**defaults, "level": level, "daemons": {"running": 2}, **host.row()}
 
     def run(self, work: Coroutine[Any, Any, Any]) -> Any:

@@ -25,19 +25,20 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-import msgspec
 import pytest
 
-from agent.core.api.admission import JoinBundle
 from agent.mesh.admission import bootstrap
 from agent.process.home import Home
 from agent.process.system.folder_owner import Account
 from agent.process.systemd_unit import UnitPaths, unit_text
+from discovery.errors import QuarterdeckError
+from discovery.identity import Identity, id_text
 from tui.deploy import (
     agent_service,
     host_command,
     host_facts,
     installation,
+    join_host,
     key_check,
     mode_switch,
     needrestart,
@@ -106,6 +107,8 @@ class FakeHost:
         self.root = root
         self.name = name
         self.id = f"id-{name}"
+        """The node's id. It follows from the node key once the host has joined with real keys."""
+        self.pub = name.encode().ljust(32)
         self.address = f"192.0.2.{name[-1]}"
         self.service = service
         self.is_user = service != "system"
@@ -270,8 +273,22 @@ class FakeHost:
         self.agent = Agent(pid, self.current, arguments, config)
         self.loaded_key = agent_service.read_text(self.key_file)
         self.tags |= dict(tag.split("=") for flag, tag in itertools.pairwise(arguments) if flag == "--tag")
-        pub = base64.b64encode(b"ssh-ed25519" + self.name.encode().ljust(32)).decode()
+        self._adopt_joined_key()
+        pub = base64.b64encode(b"ssh-ed25519" + self.pub).decode()
         write(self.home / "run/agent.json", json.dumps({"pid": pid, "pub": pub, "addr": "127.0.0.1:7420"}))
+
+    def _adopt_joined_key(self) -> None:
+        joined_file = self.key_file.with_name("joined_ed25519")
+        if joined_file.exists():
+            self.set_node_key(Identity.from_openssh(joined_file.read_bytes()))
+            joined_file.unlink()
+
+    def set_node_key(self, key: Identity) -> None:
+        key_file = self.home / "state/lab" / self.agent.option("--name") / "identity_ed25519"
+        write(key_file, key.to_openssh().decode()).chmod(0o600)
+        write(key_file.with_suffix(".pub"), key.pub_openssh())
+        self.id = id_text(key.id)
+        self.pub = key.pub
 
     def _start_loop(self, argv: list[str], start_new_session: bool = False, **_: Any) -> None:
         assert argv == ["/bin/sh", str(self.code / "keep")] and start_new_session
@@ -315,7 +332,10 @@ class FakeHost:
                 return subprocess.CompletedProcess(argv, self.exit_status, b"", failure.encode())
             if text in line:
                 raise failure
-        return subprocess.CompletedProcess(argv, 0, self._simulate(argv, input).encode(), b"")
+        try:
+            return subprocess.CompletedProcess(argv, 0, self._simulate(argv, input).encode(), b"")
+        except QuarterdeckError as error:
+            return subprocess.CompletedProcess(argv, 1, b"", str(error).encode())
 
     def _simulate(self, argv: list[str], stdin: bytes) -> str:
         """Applies the effect of a command, and returns its output."""
@@ -339,13 +359,13 @@ class FakeHost:
             return "Python 3.13.1\n"
         if "tui.deploy.reclaim_home" in argv:
             return "[]"
-        self._apply(argv, stdin)
+        if "tui.deploy.join_host" in argv:
+            return self._join_step(argv[-4:], stdin)
+        self._apply(argv)
         return ""
 
-    def _apply(self, argv: list[str], stdin: bytes) -> None:
-        if "tui.deploy.join_host" in argv:
-            self._store_keys(stdin, is_repair="repair" in argv)
-        elif "daemon-reload" in argv:
+    def _apply(self, argv: list[str]) -> None:
+        if "daemon-reload" in argv:
             self._loaded_unit = self.unit.read_text() if self.unit.exists() else ""
             self._loaded_unit += agent_service.read_text(self.units / agent_service.READ_ONLY_DROP_IN)
         elif "restart" in argv:
@@ -357,16 +377,15 @@ class FakeHost:
         elif argv[0] in ("groupadd", "addgroup"):
             self.groups.add(argv[-1])
 
-    def _store_keys(self, keys: bytes, is_repair: bool) -> None:
-        """Joins with a real bundle. Tests of the installer alone send a placeholder, which becomes the key file."""
-        if not keys.startswith(b"{"):
-            write(self.key_file, keys.decode())
-            return
-        bundle = msgspec.json.decode(keys, type=JoinBundle)
+    def _join_step(self, arguments: list[str], stdin: bytes) -> str:
+        """Joins with real keys. Tests of the installer alone send a placeholder, which becomes the key file."""
+        if not stdin.startswith(b"{"):
+            write(self.key_file, stdin.decode())
+            return ""
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(bootstrap, "key_comment", lambda: f"root@{self.name}")
             patch.setattr(os, "getuid", os.geteuid)
-            bootstrap.join_mesh(Home.open(self.home), "lab", bundle, [], with_operator=not is_repair)
+            return join_host.run_step(stdin, *arguments)
 
     def _damaged_keys(self) -> list[str]:
         home = Home.open(self.home)

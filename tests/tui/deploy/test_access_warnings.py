@@ -140,6 +140,5 @@ def test_granted_key_of_a_reinstalled_host_is_named(fleet: FakeFleet) -> None:
         }
     ]
     shutil.rmtree(host.home)
-    host.id = "id-reinstalled"
     assert results(fleet.deploy("web-1")) == ["done"]
     assert f"to revoke it: qd operators revoke {fingerprint}" in fleet.stderr

@@ -19,8 +19,8 @@ from tui.ops.mesh_keys import local_join_bundle
 def test_complete_keys_are_stored_where_others_cannot_write(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def join(data: bytes, *more: str) -> None:
-        monkeypatch.setattr("sys.argv", ["", str(tmp_path / "host"), "lab", *more])
+    def join(data: bytes) -> None:
+        monkeypatch.setattr("sys.argv", ["", "store", str(tmp_path / "host"), "lab", ""])
         monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(data)))
         runpy.run_path(join_host.__file__, run_name="__main__")
 
@@ -39,6 +39,6 @@ def test_complete_keys_are_stored_where_others_cannot_write(
     removed = [host.operator_key_file, host.operators_file]
     for path in (*removed, host.client_key_file):
         path.unlink()
-    join(keys, "repair")
+    join(keys)
     assert damaged_keys(host, "lab") == []
     assert not any(path.exists() for path in removed)

@@ -8,12 +8,10 @@ import socket
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import AsyncMock, Mock, call
+from unittest.mock import AsyncMock, call
 
-import msgspec
 import pytest
 
-from agent.core.api.admission import JoinBundle
 from agent.core.api.greet import GREET
 from agent.core.lists.chains import CHAINS
 from agent.core.lists.listing import Listing, Query
@@ -23,7 +21,7 @@ from agent.core.ops.operator_lines import portable_line
 from agent.core.quantities import YEAR_MS
 from agent.mesh.admission.bootstrap import read_seeds
 from agent.process.home import Home, hanging
-from discovery.errors import LocalError, Refused, Unreachable
+from discovery.errors import Refused, Unreachable
 from tests.tui.deploy.fake_fleet import do_nothing
 from tests.tui.deploy.fake_host import write
 from tests.tui.deploy.test_console_keys import KEY
@@ -222,17 +220,14 @@ def test_running_host_replaces_the_stored_one_with_its_name_or_id(lab: Lab, name
     )
 
 
-@pytest.mark.parametrize("evidence", [None, "keys", "members", "silent host", "nearby agent"])
-def test_mesh_is_created_only_without_evidence_that_it_exists(lab: Lab, evidence: str | None) -> None:
-    create = Mock()
-    lab.patch.setattr(membership, "create_mesh", create)
+@pytest.mark.parametrize("evidence", [None, "keys", "silent host", "nearby agent"])
+def test_mesh_is_unknown_only_without_evidence_that_it_exists(lab: Lab, evidence: str | None) -> None:
     lab.attach.side_effect = SILENT
     lab.meshes = ["lab" if evidence == "keys" else "other"]
     lab.mock("attach_nearby", lab.agent if evidence == "nearby agent" else None)
     if evidence != "silent host":
         lab.known.drop("1")
-    lab.run(lab.mesh.prepare(evidence == "members"))
-    assert create.called == (evidence is None)
+    assert lab.run(lab.mesh.is_unknown()) == (evidence is None)
 
 
 def test_hanging_local_agent_of_the_mesh_is_reported(lab: Lab) -> None:
@@ -245,32 +240,8 @@ def test_hanging_local_agent_of_the_mesh_is_reported(lab: Lab) -> None:
     lab.patch.setattr(hanging, "is_hanging", lambda entry: entry.hangs)
     lab.patch.setattr(hanging, "hanging_text", str)
     with pytest.raises(hanging.Hanging) as raised:
-        lab.run(lab.mesh.prepare(False))
+        lab.run(lab.mesh.require_usable())
     assert raised.value.entry is lab.entries[2]
-
-
-@pytest.mark.parametrize("is_down", [False, True])
-def test_stored_seeds_fill_at_most_half_of_a_bundle(lab: Lab, is_down: bool) -> None:
-    bundle = JoinBundle(
-        ring=b"", identity=b"", backbone=None, operators=[], seeds=list(map(addr, [1, *range(20, 40)]))
-    )
-    update = Mock(side_effect=LocalError("read-only"))
-    lab.mock("fetch_join_bundle", bundle)
-    lab.patch.setattr(membership, "local_join_bundle", lambda *_: bundle)
-    lab.patch.setattr(membership, "update_own_keys", update)
-    lab.attach.side_effect = SILENT if is_down else None
-    lab.store_seeds(range(12))
-    sent = msgspec.json.decode(lab.run(lab.mesh.admission()), type=JoinBundle)
-    assert sent.seeds == list(map(addr, [*range(8), *range(20, 28)]))
-    assert lab.mesh.is_apart == is_down
-    assert update.call_args == (None if is_down else call(lab.home, "lab", bundle))
-
-
-def test_silent_mesh_without_local_keys_admits_nobody(lab: Lab) -> None:
-    lab.meshes = []
-    lab.attach.side_effect = SILENT
-    with pytest.raises(HostsUnreachable):
-        lab.run(lab.mesh.admission())
 
 
 def test_host_is_known_from_the_stored_list_or_the_mesh(lab: Lab) -> None:

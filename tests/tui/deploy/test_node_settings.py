@@ -43,7 +43,7 @@ def host(address: int, record: Any = None, blank: bool = True) -> InspectedHost:
 def named(
     nodes: list[dict[str, object]], *hosts: InspectedHost, stored: Sequence[KnownHost] = (), **typed: object
 ) -> list[NamedHost]:
-    membership: Any = AsyncMock(mesh="lab", stored_hosts=lambda: stored)
+    membership: Any = AsyncMock(mesh="lab", stored_hosts=lambda **_: stored)
     membership.rows.return_value = [decode_node(row) for row in nodes]
     given = {
         "name": None,

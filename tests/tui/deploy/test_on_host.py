@@ -65,7 +65,7 @@ def test_inspection_reports_the_installation(tmp_path: Path) -> None:
         "metrics": "9420",
         "configured": True,
         "libraries": "libs",
-        "operators": {"authorized": "", "own_key": "", "genesis": ""},
+        "operators": {"authorized": "", "own_key": "", "genesis": "", "access": ""},
     }
     assert not host.order("stand", ssh_port=2222)["configured"]
 
@@ -177,12 +177,11 @@ def test_libraries_are_shared_only_if_equal_and_intact(host: FakeHost) -> None:
 # --- keys
 
 
-def test_keys_are_stored_once_and_appear_in_no_command(tmp_path: Path) -> None:
+def test_keys_appear_in_no_command(tmp_path: Path) -> None:
     host = FakeHost(tmp_path)
     host.put(OLD)
     host.join()
-    host.join(b"other\n")
-    assert host.commands == [f"{OLD}: tui.deploy.join_host {host.home} lab"]
+    assert host.commands == [f"{OLD}: tui.deploy.join_host store {host.home} lab "]
     assert (host.home / KEY).read_text() == "secret\n"
     assert host.home.stat().st_mode & 0o777 == 0o700
 
@@ -194,9 +193,9 @@ def test_damaged_key_is_replaced_without_a_restart(host: FakeHost) -> None:
     assert STOP not in host.commands
 
 
-def test_outdated_key_is_replaced_only_while_the_agent_is_stopped(host: FakeHost) -> None:
-    host.join(b"other\n", outdated=True)
-    assert host.commands == [STOP, f"{OLD}: tui.deploy.join_host {host.home} lab repair", ENABLE, RESTART]
+def test_mesh_key_is_replaced_only_while_the_agent_is_stopped(host: FakeHost) -> None:
+    host.join(b"other\n", replaces_key=True)
+    assert host.commands == [STOP, f"{OLD}: tui.deploy.join_host store {host.home} lab ", ENABLE, RESTART]
     assert host.loaded_key == "other\n"
 
 
@@ -206,7 +205,7 @@ def test_failed_replacement_leaves_the_agent_running_with_its_key(
 ) -> None:
     host.failures[command] = "no way"
     with pytest.raises(OrderFailed, match=reason):
-        host.join(b"other\n", outdated=True)
+        host.join(b"other\n", replaces_key=True)
     assert host.agent and host.loaded_key == "secret\n"
 
 

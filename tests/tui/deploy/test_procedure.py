@@ -40,15 +40,15 @@ def test_first_deploy_creates_the_mesh_and_stores_its_hosts(fleet: FakeFleet) ->
     assert [(row["host"], row["node"], row["version"], row["result"]) for row in rows] == [
         (name, name, "0.7.0", "done") for name in ("web-1", "web-2")
     ]
-    assert fleet.steps_of("web-1") == "connect look python stand put check_bind join run self_test"
+    assert fleet.steps_of("web-1") == "connect look python stand put check_bind node_key join run self_test"
     assert fleet.sudo_used == {False}
     assert fleet.hosts["web-1"].agent.config == {"max_role": "operate", "bind": "wg0"}
     assert "mesh lab: created" in fleet.stderr
     assert "web-1: alive in lab as web-1, version 0.7.0, with max_role operate\n" in fleet.stderr
-    known = KnownHosts(fleet.home).with_id("id-web-1")
+    known = KnownHosts(fleet.home).with_id(fleet.hosts["web-1"].id)
     assert (known.kind, known.tags, known.login.to) == ("gateway", (("zone", "a"),), "root@web-1")
     assert known.login.agent == ("127.0.0.1", 7420)
-    assert KnownAgents(fleet.home).get(("192.0.2.1", 7420)) == b"web-1".ljust(32)
+    assert KnownAgents(fleet.home).get(("192.0.2.1", 7420)) == fleet.hosts["web-1"].pub
     assert read_seeds(fleet.home, "lab") == [("192.0.2.2", 7420), ("192.0.2.1", 7420)]
 
 
@@ -115,17 +115,18 @@ def test_host_is_neither_deployed_twice_nor_renamed(fleet: FakeFleet) -> None:
     assert "can't be renamed" in fleet.deploy("web-1 --name other")[0]["reason"]
 
 
-def test_new_hosts_share_one_invitation_from_before_the_upgrade(fleet: FakeFleet) -> None:
+def test_new_hosts_share_one_signature_from_before_the_upgrade(fleet: FakeFleet) -> None:
     fleet.start("web-1", NEW)
     assert results(fleet.deploy(ALL)) == ["done"] * 3
-    assert fleet.events_of("invite") == fleet.events_of("invite", "put")[:1] == ["web-1 invite"]
+    assert fleet.events_of("keys", "admit-nodes", "run")[:2] == ["web-1 keys", "web-1 admit-nodes"]
+    assert len(fleet.events_of("keys", "admit-nodes")) == 2
     (keys,) = {order["payload"] for order in fleet.orders if order["do"] == "join"}
     assert json.loads(keys)["seeds"] == [["192.0.2.1", 7420]]
 
 
-def test_refused_invitation_fails_only_new_hosts(fleet: FakeFleet) -> None:
+def test_refused_admission_fails_only_new_hosts(fleet: FakeFleet) -> None:
     fleet.start("web-1", NEW)
-    fleet.failures["web-1 invite"] = [Refused("role", "not an admin")]
+    fleet.failures["web-1 admit-nodes"] = [Refused("role", "not an admin")]
     assert [row["step"] for row in fleet.deploy("web-1 web-2")] == [None, "join"]
 
 
@@ -172,9 +173,9 @@ def test_reinstalled_host_replaces_its_former_node(fleet: FakeFleet) -> None:
     fleet.away_rows = [fleet.row(host) | {"away": True, "state": "dead", "tags": {"zone": "a"}}]
     host.stop_agent()
     shutil.rmtree(host.home)
-    host.id = "id-reinstalled"
+    former = host.id
     assert results(fleet.deploy("web-1")) == ["done"]
-    assert [(verb, fields["node"]) for verb, _, fields in fleet.operations] == [("forget", "id-web-1")]
+    assert [(verb, fields["node"]) for verb, _, fields in fleet.operations] == [("forget", former)]
     assert host.tags == {"zone": "a"} and "former web-1, which is forgotten" in fleet.stderr
 
 
@@ -365,9 +366,9 @@ def test_dry_run_shows_the_plan_and_changes_nothing(fleet: FakeFleet) -> None:
 def test_tags_change_without_a_restart(fleet: FakeFleet) -> None:
     fleet.start("web-1 --tag old=1")
     assert results(fleet.deploy("web-1 --tag new=2 --untag old")) == ["done"]
-    assert fleet.operations == [("tag", "id-web-1", {"add": {"new": "2"}, "remove": ["old"]})]
+    assert fleet.operations == [("tag", fleet.hosts["web-1"].id, {"add": {"new": "2"}, "remove": ["old"]})]
     assert fleet.events_of("run") == []
-    assert KnownHosts(fleet.home).with_id("id-web-1").tags == (("new", "2"),)
+    assert KnownHosts(fleet.home).with_id(fleet.hosts["web-1"].id).tags == (("new", "2"),)
 
     fleet.op_results["tag"] = {"result": "refused", "reason": "no role"}
     (row,) = fleet.deploy("web-1 --tag new=3")
@@ -460,7 +461,7 @@ def test_timeout_after_an_upgrade_names_its_cause(
         decode_node({"state": state, "daemons": {"running": daemons}}),
     ]
     with pytest.raises(HostError, match=message):
-        asyncio.run(procedure._run(plan, membership))
+        asyncio.run(procedure._run(plan, AsyncMock(membership=membership)))
     assert plan.host.task.row["version"] == "1"
 
 
@@ -468,20 +469,14 @@ def test_timeout_after_an_upgrade_names_its_cause(
 def test_keys_are_repaired_after_the_loss_of_the_record_or_the_mesh_key(changes: Any) -> None:
     plan = running(row=None, **changes)
     plan.host.order.return_value = ["mesh.key"]
-    membership = AsyncMock(mesh="lab", admission=AsyncMock(return_value=b"keys"))
-    asyncio.run(procedure._prepare(plan, membership))
-    membership.has_host.assert_awaited_once_with("web")
+    admissions = AsyncMock(membership=AsyncMock(mesh="lab"), bundle=AsyncMock(return_value=b"keys"))
+    asyncio.run(procedure._prepare(plan, admissions))
+    admissions.knows.assert_awaited_once_with(plan)
     assert plan.host.order.await_args.args == ("join", b"keys\n")
     assert plan.host.task.step == "join"
 
 
-def test_new_and_upgraded_hosts_are_returned_in_the_given_order(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(
-        procedure,
-        "_prepare",
-        AsyncMock(side_effect=lambda plan, _: procedure.RunningHost(plan, {"tags": {}})),
-    )
-    plans = [running(meshes=["lab"]), running(record=None)]
-    membership = AsyncMock()
-    assert [host.plan for host in asyncio.run(procedure.install(Mock(), plans, membership))] == plans
-    membership.prepare.assert_awaited_once_with(has_members=True)
+def test_new_and_upgraded_hosts_are_reported_in_the_given_order(fleet: FakeFleet) -> None:
+    fleet.start("web-2", NEW)
+    fleet.deploy("web-2 web-1")
+    assert "operator@web-2" in fleet.stderr, "the first host is the example for the console"

@@ -8,19 +8,28 @@ import os
 import shutil
 import sqlite3
 from pathlib import Path
+from typing import Any
 from unittest.mock import Mock
 
 import pytest
 
+from agent.chain.admin.access_record import AccessRecord, read_entry, signed_record
+from agent.chain.admin.access_set import AccessSet
+from agent.chain.admin.membership import InheritedMember
 from agent.chain.journal.journal import Journal, read_facts
 from agent.chain.replication import feed_tables
+from agent.mesh.admission.access_file import AccessFile
 from agent.mesh.admission.bootstrap import add_operator, create_mesh
+from agent.process.event_log import wall_ms
 from agent.process.home import Home
 from discovery.errors import LocalError
 from discovery.identity import Identity
+from discovery.sshkey import pub_fingerprint
 from tests.tui.deploy.fake_host import write
 from tui.deploy.mode_switch import save_checksums
-from tui.deploy.reclaim_home import reclaim_home
+from tui.deploy.reclaim_home import TrustedAccess, reclaim_home
+
+STOLEN, NEW = Identity.generate(), Identity.generate()
 
 
 def new_key() -> str:
@@ -40,8 +49,8 @@ def home(tmp_path: Path) -> Home:
     return home
 
 
-def reclaim(tmp_path: Path, genesis: bytes = b"") -> list[str]:
-    return reclaim_home(tmp_path / "home", tmp_path / "copy", "lab", "nas", genesis)
+def reclaim(tmp_path: Path, **trusted: Any) -> list[str]:
+    return reclaim_home(tmp_path / "home", tmp_path / "copy", "lab", "nas", TrustedAccess(**trusted))
 
 
 def test_untouched_home_only_gets_new_own_keys(home: Home, tmp_path: Path) -> None:
@@ -83,9 +92,61 @@ def test_first_operators_need_a_trusted_source(home: Home, tmp_path: Path) -> No
     shutil.rmtree(tmp_path / "copy/config")
     with pytest.raises(LocalError, match="can't be verified"):
         reclaim(tmp_path)
-    genesis = new_key().encode()
-    reclaim(tmp_path, genesis)
-    assert home.mesh_genesis_file("lab").read_bytes() == genesis
+    genesis = f"{new_key()}\n"
+    reclaim(tmp_path, genesis=genesis)
+    assert home.mesh_genesis_file("lab").read_text() == genesis
+
+
+def admin_line(key: Identity) -> str:
+    return f'environment="QD_ROLE=admin" {key.pub_openssh("ops")}\n'
+
+
+def revocation(signer: Identity, key: Identity) -> AccessRecord:
+    return signed_record(
+        signer, "revoke_operator", "lab", {"fingerprint": pub_fingerprint(key.pub)}, wall_ms()
+    )
+
+
+@pytest.fixture
+def recovered(home: Home, tmp_path: Path) -> AccessRecord:
+    """Root has added the admin NEW since the host became read-only. Returns the record in which NEW revokes STOLEN."""
+    Home.open(tmp_path / "copy").mesh_genesis_file("lab").write_text(admin_line(STOLEN))
+    home.mesh_genesis_file("lab").write_text(admin_line(STOLEN) + admin_line(NEW))
+    record = revocation(NEW, STOLEN)
+    AccessFile(home, "lab").add([record])
+    return record
+
+
+@pytest.mark.parametrize("operator_has_it", [False, True])
+def test_key_stays_revoked_after_the_recovery_without_a_backup(
+    home: Home, tmp_path: Path, recovered: AccessRecord, operator_has_it: bool
+) -> None:
+    assert reclaim(tmp_path, admins=[pub_fingerprint(NEW.pub)], records=[recovered] * operator_has_it) == []
+    assert list(AccessFile(home, "lab").read().state.roster) == [pub_fingerprint(NEW.pub)]
+
+
+def test_conversion_that_would_lose_a_revocation_is_refused(tmp_path: Path, recovered: AccessRecord) -> None:
+    with pytest.raises(LocalError, match="can't be verified"):
+        reclaim(tmp_path, records=[recovered])
+
+
+def test_forged_records_and_members_of_the_agent_are_dropped(
+    home: Home, tmp_path: Path, recovered: AccessRecord
+) -> None:
+    intruder = Identity.generate()
+    grant = signed_record(
+        intruder, "grant_operator", "lab", {"line": admin_line(intruder).strip()}, wall_ms()
+    )
+    forged = AccessRecord(grant.message, recovered.signature)
+    entries = [read_entry(each, "lab", checked=True) for each in (revocation(STOLEN, NEW), grant, forged)]
+    AccessFile(home, "lab").replace(
+        AccessSet("lab", "", entries, [InheritedMember(intruder.pub, "extra", 0)])
+    )
+
+    reclaim(tmp_path, admins=[pub_fingerprint(NEW.pub)], records=[recovered])
+
+    access = AccessFile(home, "lab").read()
+    assert ([entry.record for entry in access.entries], access.state.members) == ([recovered], {})
 
 
 def test_links_and_stored_commands_are_deleted(home: Home, tmp_path: Path) -> None:

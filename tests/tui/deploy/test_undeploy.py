@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from agent.core.quantities import YEAR_MS
 from agent.mesh.admission.bootstrap import read_seeds
 from discovery.errors import Refused, Unreachable
 from tests.tui.deploy.fake_fleet import FakeFleet, results
@@ -35,18 +36,17 @@ def test_each_step_ends_on_all_hosts_before_the_next(fleet: FakeFleet) -> None:
     assert results(fleet.undeploy("web-2 web-3")) == ["done", "done"]
     assert fleet.events[6:] == [
         *("web-2 leave", "web-3 leave", "web-2 drain", "web-3 drain"),
-        *("web-2 remove", "web-3 remove", "web-1 forget", "web-1 forget"),
+        *("web-2 remove", "web-3 remove", "web-1 forget", "web-1 forget", "web-1 remove-nodes"),
     ]
-    assert fleet.operations[0] == ("drain", "id-web-2", {"deadline_ms": 300_000})
+    assert fleet.operations[0] == ("drain", fleet.hosts["web-2"].id, {"deadline_ms": 300_000})
     assert fleet.operations[2] == (
         "forget",
-        "id-web-1",
-        {"node": "id-web-2", "name": "web-2", "incarnation": 7},
+        fleet.hosts["web-1"].id,
+        {"node": fleet.hosts["web-2"].id, "name": "web-2", "incarnation": 7},
     )
     assert fleet.hosts["web-2"].files() == ["usr/bin/python3"]
     assert [host.name for host in KnownHosts(fleet.home).all()] == ["web-1"]
     assert read_seeds(fleet.home, "lab") == [("192.0.2.1", 7420)]
-    assert "qd rotate-key" in fleet.stderr
 
 
 @pytest.mark.parametrize(
@@ -61,7 +61,7 @@ def test_failed_step_is_the_last_and_the_host_stays_known(
     fleet.failures[f"web-1 {request_name}"] = [ConnectionLost()]
     assert fleet.undeploy("web-1")[0]["step"] == step
     assert fleet.events[-1] == f"web-1 {request_name}"
-    assert KnownHosts(fleet.home).with_id("id-web-1") is not None
+    assert KnownHosts(fleet.home).with_id(fleet.hosts["web-1"].id) is not None
 
 
 def test_host_is_removed_only_after_its_daemons_and_data_have_moved(fleet: FakeFleet) -> None:
@@ -133,7 +133,7 @@ def test_stopped_host_of_a_silent_mesh_is_removed_without_a_drain(fleet: FakeFle
     fleet.start("web-1 web-2")
     for host in fleet.hosts.values():
         host.stop_agent()
-    assert results(fleet.undeploy("web-1")) == ["done"]
+    assert results(fleet.undeploy("web-1")) == ["failed"]
     assert fleet.steps_of("web-1") == "connect look stand remove"
     assert "were not moved" in fleet.stderr and "no node of lab responds" in fleet.stderr
 
@@ -149,7 +149,7 @@ def test_last_copy_of_data_is_removed_only_with_yes(fleet: FakeFleet) -> None:
     assert fleet.running_versions() == [OLD]
 
     assert results(fleet.undeploy("web-1 web-2 --yes")) == ["done", "unchanged"]
-    assert fleet.operations == [("drain", "id-web-1", {})]
+    assert fleet.operations == [("drain", fleet.hosts["web-1"].id, {"for_ms": YEAR_MS})]
     assert "has no hosts left" in fleet.stderr and "still listed" not in fleet.stderr
 
 

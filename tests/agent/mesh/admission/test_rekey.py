@@ -2,26 +2,25 @@
 
 from __future__ import annotations
 
-import asyncio
 import shutil
 from pathlib import Path
 
 import pytest
 
-from agent.chain.admin.admin_record import ADMIN, OP
+from agent.chain.admin.access_record import signed_record
 from agent.chain.journal.journal import STANDING, Journal
-from agent.chain.replication.feed_store import FeedStore
-from agent.chain.replication.feed_writer import Draft
 from agent.context.node_folder import NodeFolder
 from agent.core.ops.operator_lines import parse_operators
 from agent.core.settings.config import load
+from agent.mesh.admission.access_file import AccessFile
 from agent.mesh.admission.bootstrap import create_mesh
 from agent.mesh.admission.key_replacement import former_operator_keys
 from agent.mesh.admission.rekey import replace_node_key, replace_shared_keys
 from agent.process.home import Home, make_identity, read_identity, write_private
+from agent.secrets.envelope import seal, unseal
 from discovery.errors import LocalError, Refused
 from discovery.identity import id_text
-from tests.agent.chain.chain_records import MESH, NOW_MS, OPS1, OPS2, body_of, fingerprint, line, mesh_op
+from tests.agent.chain.chain_records import MESH, NOW_MS, OPS1, OPS2, fingerprint, line
 
 
 def test_new_key_comes_with_the_cordon_and_only_while_the_node_is_stopped(tmp_path: Path) -> None:
@@ -77,14 +76,14 @@ def test_disk_that_was_copied_while_the_node_ran_gets_a_sound_journal(tmp_path: 
         assert rekeyed.journal.get(STANDING) == {"cordoned": True}
 
 
-async def store_op(home: Home, verb: str, args: dict) -> None:
-    """Writes an op of OPS1 to the admin chain of a stopped node."""
-    folder = home.node_dir(MESH, "web1")
-    node = make_identity(folder / "identity_ed25519", "web1")
-    body = body_of(mesh_op(verb, args, 1, node), OPS1)
-    store = FeedStore(folder / "chains.db", node, MESH)
-    await store.append_all(ADMIN, [Draft(OP, {**body, "hlc": [NOW_MS, 0]}, at_ms=NOW_MS)])
-    await store.close()
+def test_secrets_open_with_the_new_key(tmp_path: Path) -> None:
+    home = Home.open(tmp_path)
+    folder = home.node_dir("lab", "web1")
+    write_private(
+        folder / "secrets/digest", seal(b"value", make_identity(folder / "identity_ed25519", "web1").pub)
+    )
+    replace_node_key(home, "lab", "web1", OPS2)
+    assert unseal((folder / "secrets/digest").read_bytes(), OPS2) == b"value"
 
 
 @pytest.mark.parametrize(
@@ -106,10 +105,11 @@ def test_clone_gets_a_new_client_key_and_a_new_operator_key_unless_its_mesh_list
     home.operators_file.write_text(f"{line(OPS1, 'ops1')}\n{line(OPS2, 'own', 'operate')}\n")
     home.mesh_genesis_file(MESH).write_text("\n".join(line(key, "first") for key in first_keys))
     if op is not None:
-        asyncio.run(store_op(home, *op))
+        verb, args = op
+        AccessFile(home, MESH).add([signed_record(OPS1, verb, MESH, args, NOW_MS)])
     client_key = read_identity(home.client_key_file, "key")
 
-    result = asyncio.run(replace_shared_keys(home))
+    result = replace_shared_keys(home)
 
     own_key = read_identity(home.operator_key_file, "key")
     assert read_identity(home.client_key_file, "key").pub != client_key.pub

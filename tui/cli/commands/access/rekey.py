@@ -8,7 +8,7 @@ import shlex
 import click
 
 from agent.process.home import Home
-from tui.cli.common import print_json, print_text, run_async, scoped
+from tui.cli.common import print_json, print_text, scoped
 from tui.cli.help_layout import QdCommand
 from tui.exit_codes import USAGE, Fail
 from tui.ops.scope import Scope, print_notice
@@ -26,14 +26,16 @@ def rekey(scope: Scope, node: str) -> None:
     refuse the records of this node. It also replaces this machine's client key and operator key, and keeps a backup of
     each. An operator key that a mesh lists is kept.
 
-    NODE: its --name, or its kind if it has none. Other nodes see a new node with the same name; a cordon or drain
-    remains in effect.
+    NODE: its --name, or its kind if it has none. Other nodes see a new node with the same name, which an admin has
+    to admit with `qd admit NODE` or `qd deploy`. A cordon or drain remains in effect.
 
     \b
     Example:
       qd rekey gateway
     """
+    from agent.mesh.admission.access_file import AccessFile
     from agent.mesh.admission.rekey import replace_node_key, replace_shared_keys
+    from agent.process.event_log import wall_ms
     from agent.process.home.host_home import deployed_home, enter_home, service_command
 
     home = scope.home
@@ -44,7 +46,7 @@ def rekey(scope: Scope, node: str) -> None:
     mesh = _find_mesh(home, node, scope.mesh)
 
     node_ids = replace_node_key(home, mesh, node)
-    shared = run_async(replace_shared_keys(home))
+    shared = replace_shared_keys(home)
     backups = [str(path) for path in shared.backups]
     if backups:
         print_notice(
@@ -56,6 +58,11 @@ def rekey(scope: Scope, node: str) -> None:
             f"kept the operator key {shared.kept}, because it has a role in {', '.join(shared.listed_by)}; to replace "
             f"it, grant another key with `qd operators grant`, run `qd operators revoke {shared.kept}`, and repeat "
             "this command"
+        )
+    if not AccessFile(home, mesh).read().is_admin(shared.kept or "", wall_ms()):
+        print_notice(
+            f"the new key needs an admission: once the agent runs, an admin runs `qd admit {node_ids.after}`, or "
+            "`qd deploy` for this host"
         )
     if scope.json:
         identities = {"node": node, "mesh": mesh, "before": node_ids.before, "id": node_ids.after}

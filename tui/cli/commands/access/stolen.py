@@ -14,13 +14,14 @@ from agent.core.lists.listing import Query
 from agent.core.lists.nodes import ListedNode
 from agent.core.lists.operators import ListedOperator
 from agent.core.lists.secrets import SECRETS
+from agent.mesh.admission.bootstrap import local_nodes
 from agent.mesh.admission.key_replacement import (
     configured_operator_key,
     former_operator_keys,
     replace_client_key,
     unset_operator_key,
 )
-from agent.mesh.admission.rekey import local_nodes, replace_node_key
+from agent.mesh.admission.rekey import replace_node_key
 from agent.process.event_log import wall_ms
 from agent.process.home import Home
 from agent.process.home.own_keys import back_up, key_fingerprint

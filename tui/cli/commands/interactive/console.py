@@ -104,6 +104,8 @@ def _run_on_local_meshes(scope: Scope, locator: str) -> int:
             return run_console(_run_attached(scope, locator))
         return first_start(scope.home, partial(_run_on_local_meshes, locator=""))
     source = ConsoleSource(scope.home, scope.operator_key, joined_meshes, known_meshes)
+    if not source.has_meshes:
+        return run_console(_run_attached(scope, locator))
     source.start()
     return run_console(main(source))
 

@@ -58,7 +58,7 @@ def first_start(home: Home, open_console: Callable[[Scope], int]) -> int:
         return int(demo.main([], "qd demo", standalone_mode=False))
     scope = Scope(home, None, None, None, False, {"attach": None, "read_only": False})
     if choice == "j":
-        from tui.cli.commands.access.admission import join_with_token
+        from tui.cli.commands.access.invite import join_with_token
 
         join_with_token(scope, ask_text("token"))
     else:

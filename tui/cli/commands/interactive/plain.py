@@ -63,7 +63,7 @@ def run_plain_console(scope: Scope, first_line: str) -> int:
     """
     from tui.cli.commands.interactive.first_start import first_start, meshes_to_join
     from tui.cli.program import main as qd
-    from tui.client.console_node import start_console_nodes, stop_console_nodes
+    from tui.client.console_node import can_join, start_console_nodes, stop_console_nodes
     from tui.keys.known_hosts import KnownHosts
 
     scope = replace(scope, via=scope.via or scope.options["attach"])
@@ -80,6 +80,9 @@ def run_plain_console(scope: Scope, first_line: str) -> int:
     meshes = meshes_to_join(scope.home, scope.mesh)
     if not meshes:
         return first_start(scope.home, partial(run_plain_console, first_line=""))
+    meshes = [mesh for mesh in meshes if can_join(scope.home, mesh)]
+    if not meshes:
+        return run_prompt_loop(scope, first_line, qd)
     logger.debug("no agent is running; starting console nodes in %s meshes", len(meshes))
     nodes = start_console_nodes(scope.home, meshes)
     try:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 from collections.abc import Sequence
 from contextlib import AsyncExitStack
-from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -59,6 +58,13 @@ logger = logging.getLogger(__name__)
     "setting.",
 )
 @click.option(
+    "--secrets/--no-secrets",
+    default=None,
+    help="With --no-secrets, the hosts hold only the contacts, the ping tokens, and the secrets of checks and daemons "
+    "that name them. They keep no copies of other hosts' logs, reports or snapshots. That is the default for a "
+    "read-only host if the mesh has a root host. Later deploys keep the setting.",
+)
+@click.option(
     "--max-role",
     metavar="ROLE",
     help="Highest role that any key has on these hosts: observe, operate or admin. New hosts default to admin; others "
@@ -97,6 +103,7 @@ def deploy(
     tags: tuple[str, ...],
     untag: tuple[str, ...],
     read_only: bool | None,
+    secrets: bool | None,
     max_role: str | None,
     bind: str | None,
     metrics: str | None,
@@ -123,6 +130,7 @@ def deploy(
         "tag": parse_tag_arguments(tags, untag),
         "untag": untag,
         "read_only": read_only,
+        "secrets": secrets,
     }
     return run_async(_deploy(scope, hosts, settings, python))
 
@@ -168,12 +176,15 @@ async def _deploy(scope: Scope, hosts: Sequence[str], settings: dict[str, Any], 
     Inspects the hosts, plans each installation, asks for confirmation, and installs. Each host has a task object that
     records its result. A host that fails a step is left out of the later steps, while the others continue.
     """
+    from agent.mesh.admission.genesis_file import first_operators
     from tui.deploy.access_warnings import check_access, warn_of_former_keys
+    from tui.deploy.admissions import Admissions
     from tui.deploy.console_keys import ConsoleKeys
+    from tui.deploy.first_admin import found_mesh
     from tui.deploy.membership import MeshMembership
     from tui.deploy.mode_change import plan_modes
     from tui.deploy.old_hosts import require_all_old_hosts
-    from tui.deploy.procedure import install, preview, target_mesh, without_stolen
+    from tui.deploy.procedure import install, preview, target_mesh
     from tui.deploy.python_choice import Planner
     from tui.deploy.unrouted_rules import name_unrouted_rules
 
@@ -186,16 +197,18 @@ async def _deploy(scope: Scope, hosts: Sequence[str], settings: dict[str, Any], 
         membership = MeshMembership(scope, target_mesh(scope, inspected))
         stack.push_async_callback(membership.close)
         await membership.add_running_hosts(inspected)
-        # Find out which nodes have the current mesh key, and which hosts were reported stolen.
-        survey = await membership.survey(inspected)
+        admissions = Admissions(membership)
+        await admissions.connect(inspected)
+        view = await membership.view()
 
-        configured = await choose_settings(without_stolen(inspected, survey), membership, settings)
+        eligible = admissions.without_stolen(inspected, view.stolen if view else ())
+        configured = await choose_settings(eligible, membership, settings)
         planner = Planner(python, scope.options["wheels"], scope.home, print_notice)
         plans = await gather_successful(each.host.task.guarded(planner.plan(each)) for each in configured)
-        plans = [replace(plan, key_source=survey.key_source(plan.host)) for plan in plans]
-        plans = await plan_modes(scope.home, plans, membership)
-        require_all_old_hosts(plans, survey)
-        await check_access(scope, membership.mesh, plans, survey)
+        plans = await admissions.plan(await plan_modes(plans, membership), settings["secrets"])
+        require_all_old_hosts(plans, view)
+        await check_access(scope, membership.mesh, plans, view)
+        await admissions.name_restored_operators(plans)
         has_named_rules = await name_unrouted_rules(membership, plans)
         if scope.options["dry_run"]:
             for plan in plans:
@@ -206,13 +219,22 @@ async def _deploy(scope: Scope, hosts: Sequence[str], settings: dict[str, Any], 
         console_keys = ConsoleKeys(scope, membership)
         await console_keys.find([plan.host.ssh for plan in plans])
         is_interactive = bool(plans) and must_confirm(scope.options["yes"], scope.json)
-        _review_plans(plans, console_keys, is_interactive=is_interactive)
+        _review_plans(plans, is_interactive=is_interactive)
+        if (
+            plans
+            and not any(plan.host.installed["meshes"] for plan in plans)
+            and await membership.is_unknown()
+        ):
+            logins = [plan.host.ssh for plan in plans]
+            membership.scope = await found_mesh(scope, membership.mesh, logins, may_ask=is_interactive)
+        if is_interactive:
+            console_keys.ask(first_operators(scope.home, membership.mesh))
 
-        running = await install(scope, plans, membership) if plans else []
+        running = await install(plans, admissions) if plans else []
         for each in running:
             for note in each.plan.notes():
                 each.task.report(note)
-            warn_of_former_keys(scope, each.plan, each.row["id"], survey)
+            warn_of_former_keys(scope, each.plan, each.row["id"], view)
         if running and not has_named_rules:
             await name_unrouted_rules(membership, plans)
         behind_nat = await membership.behind_nat()
@@ -224,16 +246,15 @@ async def _deploy(scope: Scope, hosts: Sequence[str], settings: dict[str, Any], 
     return status
 
 
-def _review_plans(plans: Sequence[PlannedHost], console_keys: ConsoleKeys, *, is_interactive: bool) -> None:
-    """Prints the plans and asks for confirmation. Without a prompt, prints only conversions and unusual installs."""
+def _review_plans(plans: Sequence[PlannedHost], *, is_interactive: bool) -> None:
+    """Prints the plans and asks for confirmation. Without a prompt, prints only those that are no routine."""
     for plan in plans:
         is_conversion = plan.changes_mode and not plan.host.is_new
-        if is_interactive or is_conversion or _is_unusual_install(plan):
+        changes_access = plan.problem or plan.changes_secrets or (plan.host.is_new and not plan.secrets)
+        if is_interactive or is_conversion or changes_access or _is_unusual_install(plan):
             plan.host.task.report(plan.plan_text())
-    if is_interactive:
-        if not ask_yes("continue?"):
-            raise Fail(FAILED, "deploy: not confirmed; nothing was changed")
-        console_keys.ask()
+    if is_interactive and not ask_yes("continue?"):
+        raise Fail(FAILED, "deploy: not confirmed; nothing was changed")
 
 
 def _is_unusual_install(plan: PlannedHost) -> bool:

@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING
 import click
 
 from agent.process.system.folder_owner import AGENT_USER
+from discovery.error_log import log_and_ignore
+from discovery.errors import QuarterdeckError
 from tui.cli.commands.setup.host_logins import hosts_argument, inspect_hosts, print_results
 from tui.cli.common import must_confirm, run_async, scoped
 from tui.cli.help_layout import QdCommand
@@ -45,8 +47,8 @@ def undeploy(scope: Scope, hosts: tuple[str, ...]) -> int:
 
     HOST: as for ssh, or the name of a node that this machine has deployed.
 
-    Anyone with root on a host could have copied the mesh's key. If you don't trust the host, run `qd forget HOST
-    --stolen` instead.
+    This ends their membership, so a copy of their keys is useless. If you don't trust a host, run `qd forget HOST
+    --stolen` instead, which also revokes its operator key.
 
     \b
     Example:
@@ -76,6 +78,7 @@ async def _undeploy(scope: Scope, host_arguments: Sequence[str]) -> int:
         }
         await _remove_hosts(scope, hosts, memberships, leaving)
         for mesh, membership in memberships.items():
+            await _end_memberships(hosts, membership, others_stay=has_other_hosts[mesh])
             if has_other_hosts[mesh]:
                 await _warn_of_own_keys(scope, hosts, membership, leaving)
         await _finish_meshes(scope, hosts, memberships, has_other_hosts)
@@ -141,21 +144,39 @@ def _confirm(scope: Scope, hosts: Sequence[InspectedHost], *, loses_data: bool) 
         )
 
 
+async def _end_memberships(
+    hosts: Sequence[InspectedHost], membership: MeshMembership, *, others_stay: bool
+) -> None:
+    """Signs the removal of the uninstalled hosts' nodes. Marks the hosts as failed if the mesh doesn't store it."""
+    from tui.deploy.admissions import Admissions
+
+    done = [host for host in hosts if host.mesh == membership.mesh and host.task.row["result"] == "done"]
+    if not done:
+        return
+    # The original of a clone still runs with the same key.
+    running = set()
+    with log_and_ignore(logger, "listing the nodes", QuarterdeckError):
+        running = {row.id for row in await membership.rows() if row.is_up}
+    removed = {host: host.node for host in done if host.node and host.node not in running}
+    if not removed:
+        return
+    problems = await Admissions(membership).remove(set(removed.values()), others_stay=others_stay)
+    for host in removed if problems else ():
+        host.task.step = "forget"
+        host.task.fail(f"uninstalled, but a copy of its node key may still work: {'; '.join(problems)}")
+
+
 async def _finish_meshes(
     scope: Scope,
     hosts: Sequence[InspectedHost],
     memberships: Mapping[str, MeshMembership],
     has_other_hosts: Mapping[str, bool],
 ) -> None:
-    """Suggests a key rotation for each mesh that lost a host, or stops the monitoring of a mesh that is now empty."""
+    """Stops the monitoring of each mesh that is now empty."""
     meshes = {host.mesh for host in hosts if host.mesh and host.task.row["result"] == "done"}
     for mesh in sorted(meshes):
         has_failed_host = any(host.task.status for host in hosts if host.mesh == mesh)
         if has_other_hosts[mesh] or has_failed_host:
-            print_notice(
-                f"if anyone copied the key of {mesh} from there, it still works; "
-                f"`qd rotate-key --retire 1s --mesh {mesh}` replaces it"
-            )
             continue
         logger.debug("mesh %s has no hosts left; ending its monitoring by other meshes", mesh)
         await _end_watches(memberships[mesh])

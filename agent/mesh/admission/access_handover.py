@@ -1,0 +1,56 @@
+"""Combines a host's access set with the one that an admin brings by `qd deploy` or an invitation. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from agent.chain.admin.access_set import AccessSet
+from agent.chain.admin.genesis import initial_state, saved_rows
+
+
+def is_other_side(own: AccessSet, other: AccessSet) -> bool:
+    """Returns True after mutual revocations: each set refuses a revocation or removal that the other one has."""
+    return bool(refused_removals(own, other) and refused_removals(other, own))
+
+
+def refused_removals(own: AccessSet, other: AccessSet) -> set[bytes]:
+    """Returns the ids of the revocations and removals of `other` that `own` can't store."""
+    return set(other.removal_ids) - own.merged(other.records).access.ids
+
+
+def changes_sides(own: AccessSet, admins: AccessSet, nodes: Iterable[str]) -> bool:
+    """Returns True if a host with the node ids `nodes` was removed, or is on the other side of mutual revocations."""
+    return is_other_side(own, admins) or not admins.state.removed.keys().isdisjoint(nodes)
+
+
+def handed_over(own: AccessSet, admins: AccessSet, nodes: Iterable[str]) -> AccessSet:
+    """Returns the set that a host with the node ids `nodes` stores when it receives the set `admins`.
+
+    The host keeps all its records, unless it changes sides. It then keeps only those that the admin's side accepts,
+    because the others may be a thief's.
+    """
+    if not changes_sides(own, admins, nodes):
+        return own.merged(admins.records).access
+    return AccessSet(own.mesh, own.genesis).merged([*admins.records, *own.records]).access
+
+
+def with_first_operators(genesis: str, rows: Iterable[str]) -> str:
+    """Returns `genesis` with those of `rows` that add a first operator or a saved revocation."""
+    for row in rows:
+        adds_key = initial_state(row).roster.keys() - initial_state(genesis).roster.keys()
+        if adds_key or (saved_rows(row) and row not in genesis):
+            genesis = "".join(f"{each}\n" for each in (*genesis.splitlines(), row))
+    return genesis
+
+
+def with_needed_genesis(own: AccessSet, admins: AccessSet) -> AccessSet:
+    """Returns a host's set with the admin's first operators added, if it refuses the admin's records without them.
+
+    That happens to a host that was restored from before the replacement of a lost admin key.
+    """
+    genesis = with_first_operators(own.genesis, admins.genesis.splitlines())
+    if genesis == own.genesis:
+        return own
+    extended = AccessSet(own.mesh, genesis, own.entries, own.inherited)
+    accepts_more = len(extended.merged(admins.records).added) > len(own.merged(admins.records).added)
+    return extended if accepts_more else own

@@ -1,0 +1,409 @@
+"""Signs for the hosts of `qd deploy` and gives them the mesh's keys, and ends the memberships of `qd undeploy`."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
+
+import msgspec
+
+from agent.chain.admin.access_record import AccessRecord, access_message
+from agent.chain.admin.access_set import AccessSet
+from agent.core.api.access import MEMBERS
+from agent.core.api.admission import JoinBundle
+from agent.core.api.greet import SEEDS_MAX
+from agent.core.ops.access_args import REMOVED_MAX, Admitted
+from agent.core.ops.message import NAMESPACE
+from agent.mesh.admission.access_exchange import to_wire_records
+from agent.mesh.admission.access_file import AccessFile
+from agent.mesh.admission.access_handover import is_other_side
+from agent.mesh.admission.bootstrap import read_seeds
+from agent.mesh.admission.genesis_file import check_first_keys, load_genesis, trusted_first_keys
+from agent.process.event_log import wall_ms
+from discovery.error_log import log_and_ignore
+from discovery.errors import QuarterdeckError, Refused, Unreachable
+from discovery.identity import Identity
+from discovery.rpc import Empty
+from discovery.versions import other_version
+from tui.client.access_sync import exchange
+from tui.client.client import Client
+from tui.client.stored_access import access_home
+from tui.deploy.host_admission import (
+    Standing,
+    choose_secrets,
+    host_access,
+    may_change_sides,
+    standing_of,
+    unshared_removals,
+)
+from tui.deploy.host_facts import Installed, NodeRow
+from tui.deploy.inspected_host import InspectedHost
+from tui.deploy.membership import MeshMembership
+from tui.deploy.planned_host import PlannedHost
+from tui.deploy.reclaim_home import TrustedAccess
+from tui.deploy.ssh_login import HostError
+from tui.ops.access_change import remove_nodes
+from tui.ops.admit_nodes import (
+    admit_fields,
+    admit_inherited,
+    admit_nodes,
+    id_of,
+    right_of_name,
+    verified_access,
+)
+from tui.ops.mesh_keys import fetch_join_bundle, local_join_bundle, update_own_keys
+from tui.ops.scope import print_notice
+
+logger = logging.getLogger(__name__)
+
+
+class Admissions:
+    """The operator's side of a mesh's access set, for one `qd deploy` or `qd undeploy`.
+
+    Records go through a verified agent. If no agent responds, they are only stored on this machine and on the hosts being
+    deployed, which pass them on.
+    """
+
+    def __init__(self, membership: MeshMembership) -> None:
+        self.membership = membership
+        self._mesh = membership.mesh
+        self._access = self._file().read()
+        self._inherited: set[str] | None = None
+        """Ids of the members that nobody has signed for. None unless an agent with an access set responds."""
+        self._keys: asyncio.Task[JoinBundle] | None = None
+
+    def _file(self) -> AccessFile:
+        return AccessFile(access_home(self.membership.scope.home, self._mesh), self._mesh)
+
+    # --- planning
+
+    async def connect(self, hosts: Sequence[InspectedHost]) -> None:
+        """Connects to a member of the mesh, and fetches its records. `hosts` are the hosts of the command."""
+        for host in hosts:
+            is_outside = host.key_id in self._access.state.removed
+            if is_outside or host.lacks_genesis or is_other_side(host_access(host, self._mesh), self._access):
+                self.membership.avoid(host.node)
+        await self._refresh({host.node for host in hosts})
+
+    async def _refresh(self, suspects: Collection[str | None] = ()) -> None:
+        """Fetches the mesh's records and inherited members. Skips the agents of `suspects` that aren't members."""
+        while (client := await self.membership.upgraded_client()) is not None:
+            try:
+                self._access = await verified_access(client)
+                self._inherited = {id_of(node.pub) for node in (await client.ask(MEMBERS, Empty())).inherited}
+            except Refused as error:
+                if error.code != "unverified":
+                    raise
+                logger.debug("%s: avoided: %s", client.name, error.sentence)
+            else:
+                is_member = client.id in self._access.state.members or client.id in self._inherited
+                if is_member or client.id not in suspects:
+                    return
+            self._inherited = None
+            self.membership.avoid(client.id)
+            await client.close()
+
+    def without_stolen(
+        self, hosts: Sequence[InspectedHost], reported: Collection[str]
+    ) -> list[InspectedHost]:
+        """Marks the hosts that were locked out as stolen as failed, and returns the others."""
+        stolen = {*reported, *self._access.state.stolen}
+        for host in hosts:
+            recorded_row = (host.record or {}).get("row")
+            # The record of a clone with its own key still has the id of the original.
+            is_member = host.key_id in self._access.state.members or host.key_id in (self._inherited or ())
+            if host.key_id in stolen or (recorded_row and recorded_row["id"] in stolen and not is_member):
+                host.task.fail(
+                    "was locked out as stolen, and gets no keys; reinstall it, or first run "
+                    f"`qd undeploy {host.task.to}`"
+                )
+        return [host for host in hosts if not host.task.status]
+
+    async def plan(self, plans: Sequence[PlannedHost], secrets: bool | None) -> list[PlannedHost]:
+        """Adds each host's standing and its right to secrets. `secrets` is the command's flag."""
+        decided = {plan.host: self._decided_right(plan) for plan in plans}
+        has_root_host = await self._has_other_root_host(plans) or any(
+            not plan.is_read_only and decided[plan.host] is not False for plan in plans
+        )
+        completed = []
+        for plan in plans:
+            host = plan.host
+            has_secrets = choose_secrets(
+                secrets,
+                decided[host],
+                is_read_only=plan.is_read_only,
+                is_converted=plan.changes_mode and not host.is_new,
+                has_root_host=has_root_host,
+            )
+            standing: Standing | None = Standing()
+            if plan.changes_release or (host.runner is None and not host.is_new):
+                standing = None  # Its agent may have no access set, or no Python can read its files yet.
+            elif not host.is_new:
+                standing = await host.task.guarded(self._standing(host))
+            had_secrets = None if host.is_new else decided[host] is not False
+            completed.append(replace(plan, standing=standing, secrets=has_secrets, had_secrets=had_secrets))
+        return [plan for plan in completed if not plan.host.task.status]
+
+    async def _standing(self, host: InspectedHost, *, is_starting: bool = False) -> Standing:
+        """Raises HostError if the host is on the other side of revocations in which the operator had no part."""
+        unshared = "; ".join(unshared_removals(host, self._access))
+        if unshared:
+            signer = await self.membership.scope.signer()
+            signers = [key.fingerprint for key in (signer, *getattr(signer, "others", ()))]
+            if not may_change_sides(host, self._access, signers, wall_ms()):
+                raise HostError(
+                    f"disagrees with this machine about the mesh's admins: there, {unshared}; only the admin who "
+                    "revoked that signer can deploy it"
+                )
+            host.task.report(
+                f"your side refuses what this host has stored: {unshared}; repeat what was no theft"
+            )
+        row = await self.membership.row(host.key_id or "")
+        is_expected = self._inherited is not None and host.installed["row"] is not None and not is_starting
+        return standing_of(
+            host, self._access, self._inherited, is_seen=not is_expected or bool(row and row.is_up)
+        )
+
+    def _decided_right(self, plan: PlannedHost) -> bool | None:
+        access = self._access.merged(host_access(plan.host, self._mesh).records).access
+        member = access.state.members.get(plan.host.key_id or "")
+        if member is not None and not member.is_right_inherited:
+            return member.secrets
+        right = right_of_name(access, plan.settings.name)
+        # A read-only host doesn't get the secrets just because a root host once had its name.
+        is_other_mode = (
+            plan.host.is_new and plan.is_read_only and not any(each.read_only for each in plan.former)
+        )
+        return None if right and is_other_mode else right
+
+    async def _has_other_root_host(self, plans: Sequence[PlannedHost]) -> bool:
+        """Returns True if a host outside the plans runs as root, and holds all secrets."""
+        replaced = {plan.host.node for plan in plans} | {node.id for plan in plans for node in plan.former}
+        rows = [row for row in await self.membership.rows() if row.is_host]
+        excluded = replaced | {
+            node for node, member in self._access.state.members.items() if not member.secrets
+        }
+        return any(
+            host.id not in excluded and not host.read_only and host.max_role in (None, "admin")
+            for host in rows or self.membership.stored_hosts()
+        )
+
+    async def name_restored_operators(self, plans: Sequence[PlannedHost]) -> None:
+        """Prints the operators that new hosts get from this machine's files alone, which may be an old backup."""
+        roster = self._access.state.roster
+        if roster and any(plan.host.is_new for plan in plans) and await self.membership.find() is None:
+            names = ", ".join(f"{grant.comment or key} ({grant.role})" for key, grant in roster.items())
+            print_notice(
+                f"new hosts get the operators of {self._mesh} that this machine has stored: {names}; revoke any key "
+                "that lost its access since"
+            )
+
+    async def knows(self, plan: PlannedHost) -> bool:
+        """Returns True if the mesh has, or had, the host's node."""
+        state = self._access.state
+        is_recorded = plan.host.key_id in (*state.members, *state.removed)
+        return is_recorded or await self.membership.has_host(plan.settings.name)
+
+    # --- admitting
+
+    async def admit(self, plans: Sequence[PlannedHost]) -> None:
+        """Signs for the hosts' node keys with one signature, and gives them the mesh's keys. Marks failed hosts."""
+        nodes = await asyncio.gather(*(plan.host.task.guarded(self._admission_of(plan)) for plan in plans))
+        keyed = [(plan, node) for plan, node in zip(plans, nodes, strict=True) if node is not None]
+        if not keyed:
+            return
+        try:
+            await self._sign([node for _, node in keyed])
+            bundle = await self.bundle()
+        except QuarterdeckError as error:
+            for plan, _ in keyed:
+                plan.host.task.fail_with(error)
+            return
+        await asyncio.gather(
+            *(plan.host.task.guarded(plan.join(bundle, node=id_of(node.pub))) for plan, node in keyed)
+        )
+
+    async def _admission_of(self, plan: PlannedHost) -> Admitted:
+        plan.host.task.step = "join"
+        plan.host.task.report(plan.problem or f"joining {self._mesh}")
+        mesh_pub = Identity.from_openssh((await self._mesh_keys()).identity).pub
+        removed = {*self._access.state.removed, *host_access(plan.host, self._mesh).state.removed}
+        return self._admitted(plan, await plan.node_key(mesh_pub, removed))
+
+    def _admitted(self, plan: PlannedHost, pub: bytes) -> Admitted:
+        """Returns a host's admission. Raises HostError for another node's key, which the admission would rename."""
+        member = self._access.state.members.get(id_of(pub))
+        if member is not None and member.name != plan.settings.name:
+            raise HostError(
+                f"has the node key of {member.name}; give it a new one there with `qd rekey {plan.settings.name}`"
+            )
+        return Admitted(pub, plan.settings.name, plan.secrets)
+
+    async def rejoin_after_upgrade(self, plan: PlannedHost) -> NodeRow | None:
+        """Admits an upgraded host that the mesh didn't see, and returns its new status. Returns None for a member.
+
+        The upgrade comes first, because an agent of another version gets no new mesh key.
+        """
+        host = plan.host
+        await self._refresh()
+        if self._inherited is None:
+            return None
+        host.installed = await host.order("stand")
+        plan = replace(plan, standing=await self._standing(host, is_starting=True))
+        if not plan.problem:
+            return None
+        node = await self._admission_of(plan)
+        await self._sign([node])
+        await plan.join(await self.bundle(), node=id_of(node.pub))
+        installed: Installed = await host.order("stand")
+        return installed["row"]
+
+    async def settle(self, running: Mapping[bytes, PlannedHost]) -> None:
+        """Signs for the running hosts, given by node key, whose right isn't signed as planned, and for inherited members."""
+        try:
+            await self._refresh()
+            members = self._access.state.members
+            nodes = []
+            for pub, plan in running.items():
+                member = members.get(id_of(pub))
+                if member is None or member.is_right_inherited or member.secrets != plan.secrets:
+                    nodes.append(self._admitted(plan, pub))
+            if nodes or self._inherited:
+                await self._sign(nodes)
+        except (HostError, QuarterdeckError) as error:
+            print_notice(f"the admissions weren't signed: {error}")
+            for plan in running.values():
+                if plan.changes_secrets:
+                    plan.host.task.step = "admit"
+                    plan.host.task.fail(f"its right to secrets is unchanged: {error}")
+            return
+        for plan in running.values():
+            if plan.changes_secrets:
+                plan.host.task.end("done")
+
+    async def _sign(self, nodes: Sequence[Admitted]) -> None:
+        scope = self.membership.scope
+        client = await self._signing_client()
+        if client is None:
+            await self._sign_offline("admit", admit_fields(nodes))
+            return
+        # A new host inherits no members, so it would reject those that nobody has signed for.
+        await admit_inherited(scope, client, besides={id_of(node.pub) for node in nodes})
+        await admit_nodes(scope, client, nodes)
+
+    async def _signing_client(self) -> Client | None:
+        """Returns None if no agent responds. Raises Refused `old_build` if only agents without an access set do."""
+        client = await self.membership.upgraded_client()
+        old_client = None if client else await self.membership.find()
+        if old_client is not None:
+            raise Refused("old_build", other_version(old_client.name))
+        return client
+
+    async def _sign_offline(self, verb: str, batches: Sequence[Mapping[str, object]]) -> None:
+        signer = await self.membership.scope.signer()
+        for fields in batches:
+            message = access_message(verb, self._mesh, fields, wall_ms())
+            refusals = []
+            for key in (signer, *getattr(signer, "others", ())):
+                merge = self._file().add([AccessRecord(message, await key.sign(message, NAMESPACE))])
+                if merge.added:
+                    break
+                refusals += merge.refused
+            else:
+                raise Refused(
+                    refusals[0].code, f"{verb}: needs an admin of {self._mesh}: {refusals[0].sentence}"
+                )
+            self._access = merge.access
+
+    # --- keys and records for a host
+
+    async def bundle(self) -> bytes:
+        """Returns the mesh's keys and current access records, as a `JoinBundle` in JSON."""
+        keys = await self._mesh_keys()
+        access = await self._current_access(keys.genesis)
+        return msgspec.json.encode(msgspec.structs.replace(keys, access=to_wire_records(access.records)))
+
+    async def _current_access(self, genesis: str) -> AccessSet:
+        """Returns the mesh's records as a host with these first operators sees them."""
+        access = (
+            AccessSet(self._mesh, genesis)
+            .merged([*self._file().read().records, *self._access.records])
+            .access
+        )
+        client = await self.membership.upgraded_client()
+        if client is not None:
+            access, _ = await exchange(client, access.merged((await verified_access(client)).records).access)
+        return access
+
+    async def _mesh_keys(self) -> JoinBundle:
+        if self._keys is None:
+            self._keys = asyncio.create_task(self._fetch_keys())
+        return await asyncio.shield(self._keys)
+
+    async def _fetch_keys(self) -> JoinBundle:
+        membership = self.membership
+        scope = membership.scope
+        client = await membership.upgraded_client()
+        if client is not None:
+            await verified_access(client)
+            bundle = await fetch_join_bundle(scope, client)
+            trusted = trusted_first_keys(scope.home, self._mesh, (await scope.signer()).fingerprint)
+            check_first_keys(bundle.genesis, trusted, self._mesh, client.name)
+            with log_and_ignore(logger, "updating the local mesh keys", QuarterdeckError):
+                update_own_keys(scope.home, self._mesh, bundle)
+        elif self._mesh in scope.home.meshes():
+            if membership.failure is not None and await membership.find() is None:
+                membership.is_apart = True
+                print_notice(
+                    f"no host of {self._mesh} responds; new hosts get the keys on this machine, and find the others later"
+                )
+            bundle = local_join_bundle(scope.home, self._mesh)
+        else:
+            raise Refused("old_build", other_version((await membership.client()).name))
+        seeds = dict.fromkeys([*read_seeds(scope.home, self._mesh)[: SEEDS_MAX // 2], *bundle.seeds])
+        return msgspec.structs.replace(bundle, seeds=list(seeds)[:SEEDS_MAX])
+
+    async def trusted_access(self) -> str:
+        """Returns what the operator knows of the mesh's admins, as JSON for a read-only host that returns to root."""
+        scope = self.membership.scope
+        client = await self.membership.upgraded_client()
+        if client is not None:
+            # The host loses its own list of inherited members, which the read-only agent could write.
+            await admit_inherited(scope, client)
+            await self._refresh()
+        admins = [key for key, grant in self._access.state.grants.items() if grant.role == "admin"]
+        admins.append((await scope.signer()).fingerprint)
+        trusted = TrustedAccess(load_genesis(scope.home, self._mesh), admins, self._access.records)
+        return msgspec.json.encode(trusted).decode()
+
+    # --- removing
+
+    async def remove(self, nodes: Collection[str], *, others_stay: bool) -> list[str]:
+        """Ends the membership of the nodes with these ids. Returns a line for each problem."""
+        scope = self.membership.scope
+        try:
+            client = await self.membership.upgraded_client() if others_stay else None
+            if client is not None:
+                return (await remove_nodes(client, await scope.signer(), nodes, scope.timeout_s)).problems
+            if others_stay and await self.membership.find() is not None:
+                # An upgraded host doesn't inherit a forgotten node, and this machine may lack the mesh's records.
+                print_notice(
+                    f"until the hosts of {self._mesh} are upgraded, a copy of its mesh key still works; "
+                    f"`qd rotate-key --retire 1s --mesh {self._mesh}` replaces it"
+                )
+                return []
+            await self._sign_offline("remove", _remove_fields(sorted(nodes)))
+            if others_stay:
+                raise Unreachable(
+                    f"no host of {self._mesh} responds; your next command that reaches one tells it"
+                )
+        except QuarterdeckError as error:
+            logger.debug("mesh %s: the removal failed: %s", self._mesh, error)
+            return [str(error)] if others_stay else []
+        return []
+
+
+def _remove_fields(nodes: Sequence[str]) -> list[dict[str, object]]:
+    return [{"nodes": nodes[start : start + REMOVED_MAX]} for start in range(0, len(nodes), REMOVED_MAX)]

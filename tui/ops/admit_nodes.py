@@ -1,0 +1,135 @@
+"""Signs admissions, for `qd admit`, `qd invite` and `qd deploy`."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import replace
+
+import msgspec
+
+from agent.chain.admin.access_set import AccessSet
+from agent.core.api.access import MEMBERS, UnsignedNode
+from agent.core.ops.access_args import ADMITTED_MAX, Admit, Admitted, LockOutArgs, Remove
+from discovery.error_log import log_and_ignore
+from discovery.errors import QuarterdeckError, Refused
+from discovery.identity import id_text, node_id
+from discovery.rpc import Empty
+from discovery.versions import other_version, runs_this_version
+from discovery.wording import some_names
+from tui.client.access_sync import AccessSync, has_access_set
+from tui.client.all_nodes import list_all_nodes
+from tui.client.client import Client
+from tui.keys.known_hosts import KnownHost
+from tui.ops.access_change import require_done, send_access_op
+from tui.ops.scope import Scope, print_notice
+
+logger = logging.getLogger(__name__)
+
+WITNESSES_MAX = 8
+"""Maximum number of other hosts that are asked about the inherited members."""
+
+
+def id_of(pub: bytes) -> str:
+    return id_text(node_id(pub))
+
+
+async def attach_upgraded(scope: Scope) -> Client:
+    """Connects to an agent that can store admissions. Raises Refused `old_build` if none runs."""
+    client = await scope.attach()
+    if has_access_set(client):
+        return client
+    async with client:
+        rows = [] if scope.via else await client.nodes(client.mesh)
+    for row in rows:
+        if row.is_up and row.is_host and runs_this_version(row.data):
+            with log_and_ignore(logger, "connecting to an upgraded host", QuarterdeckError):
+                return await replace(scope, via=row.name, mesh=client.mesh).attach()
+    raise Refused("old_build", other_version(client.name))
+
+
+async def verified_access(client: Client) -> AccessSet:
+    """Returns the mesh's current access set. Raises Refused `unverified` or `old_build`."""
+    access = await client.verify_agent(print_notice) if has_access_set(client) else None
+    if access is None:
+        raise Refused("old_build", other_version(client.name))
+    return access
+
+
+def admit_fields(nodes: Sequence[Admitted]) -> list[dict[str, object]]:
+    """Returns the arguments of as many `admit` ops as the nodes need."""
+    batches = (nodes[start : start + ADMITTED_MAX] for start in range(0, len(nodes), ADMITTED_MAX))
+    return [msgspec.to_builtins(Admit(tuple(batch))) for batch in batches]
+
+
+async def admit_nodes(scope: Scope, client: Client, nodes: Sequence[Admitted]) -> None:
+    for fields in admit_fields(nodes):
+        result = await send_access_op(client, await scope.signer(), "admit", fields, scope.timeout_s)
+        require_done(result, "admit")
+
+
+def right_of_name(access: AccessSet, name: str) -> bool | None:
+    """Returns whether the node that was last admitted as `name` may hold all secrets, even if it has been removed since.
+
+    Returns None if no admin has decided that.
+    """
+    without_removals = [each for each in access.entries if not isinstance(each.op.args, Remove | LockOutArgs)]
+    members = AccessSet(access.mesh, access.genesis, without_removals).state.members.values()
+    decided = [member for member in members if member.name == name and not member.is_right_inherited]
+    return max(decided, key=lambda member: member.op_id or "").secrets if decided else None
+
+
+async def admit_inherited(scope: Scope, client: Client, besides: Collection[str] = ()) -> None:
+    """Signs for the members that the agent has inherited, unless a host that responds doesn't know them.
+
+    They keep the secrets that they have. Prints the names of the others. Skips the node ids in `besides`.
+    """
+    listed = (await client.ask(MEMBERS, Empty())).inherited
+    inherited = [node for node in listed if id_of(node.pub) not in besides]
+    if not inherited:
+        return
+    access = await verified_access(client)
+    sync = client.access_sync()
+    others = sync.known_hosts()[:WITNESSES_MAX] if sync else []
+    answers = await asyncio.gather(*(_members_at(sync, host) for host in others if sync))
+    views = {host.id: members for host, members in zip(others, answers, strict=True) if members is not None}
+    # A host without secrets would get them by claiming that it has inherited a second key.
+    members = access.state.members
+    is_credible = any(node not in members or members[node].secrets for node in (client.id, *views))
+
+    signed = {*access.state.removed, *(node for node, member in members.items() if member.op_id)}
+    unsigned = [node for node in inherited if id_of(node.pub) not in signed]
+    agreed = [node for node in unsigned if is_credible and _is_in_all(node, views.values())]
+    await admit_nodes(scope, client, [Admitted(node.pub, node.name, None) for node in agreed])
+    if agreed:
+        print_notice(f"signed for the members from before the upgrade: {', '.join(_names(agreed))}")
+    disputed = [node for node in unsigned if node not in agreed]
+    if disputed:
+        print_notice(
+            f"not all hosts know {some_names(_names(disputed))}, so new hosts won't accept them; "
+            "admit those that are yours with `qd admit NAME`"
+        )
+
+
+async def _members_at(sync: AccessSync, host: KnownHost) -> set[tuple[str, str]] | None:
+    """Returns (id, name) of each node that a host accepts without an admission; None if the host can't be asked."""
+    with log_and_ignore(logger, "asking a host for its members", QuarterdeckError):
+        _, client = await sync.log_in_to_one_of([host])
+        if isinstance(client, Refused):
+            return None
+        async with client:
+            if has_access_set(client):
+                return {
+                    (id_of(node.pub), node.name) for node in (await client.ask(MEMBERS, Empty())).inherited
+                }
+            return {(row.id, row.name) for row in await list_all_nodes(client, client.mesh)}
+    return None
+
+
+def _is_in_all(node: UnsignedNode, views: Iterable[set[tuple[str, str]]]) -> bool:
+    return all((id_of(node.pub), node.name) in view for view in views)
+
+
+def _names(nodes: Iterable[UnsignedNode]) -> list[str]:
+    return sorted(node.name for node in nodes)
