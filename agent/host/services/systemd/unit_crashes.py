@@ -63,7 +63,7 @@ class _Restart(NamedTuple):
     """An automatic restart, with the unit's restart count and its `RestartSec=`."""
 
     started_ms: int
-    count: int
+    restarts: int
     delay_ms: int
     has_runtime_limit: bool
 
@@ -183,7 +183,7 @@ async def _read_history(bus: Bus, name: str, restart: _Restart) -> _History:
     """Reads the crashes before an automatic restart from the journal. Finds none if the journal may not be read."""
     read = partial(_read_lines, name, own=bus.own, uid=bus.uid)
     # Each restart follows one exit, so any further failures are from before the last manual start.
-    limit = min(restart.count, CRASHES_KEPT)
+    limit = min(restart.restarts, CRASHES_KEPT)
     since_ms = restart.started_ms - restart.delay_ms - HOUR_MS
     try:
         async with asyncio.timeout(LOOKUP_TIMEOUT_S):

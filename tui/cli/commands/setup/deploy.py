@@ -182,6 +182,7 @@ async def _deploy(scope: Scope, hosts: Sequence[str], settings: dict[str, Any], 
     from tui.deploy.console_keys import ConsoleKeys
     from tui.deploy.first_admin import found_mesh
     from tui.deploy.membership import MeshMembership
+    from tui.deploy.missing_tools import offer_tools, set_up_tools
     from tui.deploy.mode_change import plan_modes
     from tui.deploy.old_hosts import require_all_old_hosts
     from tui.deploy.procedure import install, preview, target_mesh
@@ -229,7 +230,9 @@ async def _deploy(scope: Scope, hosts: Sequence[str], settings: dict[str, Any], 
             membership.scope = await found_mesh(scope, membership.mesh, logins, may_ask=is_interactive)
         if is_interactive:
             console_keys.ask(first_operators(scope.home, membership.mesh))
+        tools = offer_tools(plans, is_interactive=is_interactive)
 
+        await set_up_tools(tools)
         running = await install(plans, admissions) if plans else []
         for each in running:
             for note in each.plan.notes():
