@@ -35,6 +35,8 @@ class CheckFiles:
     `days` has each `History.archive`. That data is large and changes about once a day."""
 
     def __init__(self, folder: Path) -> None:
+        self.problems: list[str] = []
+        """A message for each file that `read` found damaged."""
         self._folder = folder
         self._serial = 0
         self._written: dict[str, float] = {WHOLE: 0, RECENT: 0}
@@ -59,6 +61,10 @@ class CheckFiles:
             return msgspec.msgpack.decode(content, type=content_type)
         except (OSError, zlib.error, ValueError, msgspec.MsgspecError) as error:
             logger.debug("can't read the check file %s: %r", name, error)
+            if not isinstance(error, FileNotFoundError):
+                self.problems.append(
+                    f"{self._folder / name}: damaged; its uptime and heartbeats can only be restored from other hosts"
+                )
             return None
 
     def write_soon(

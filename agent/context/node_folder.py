@@ -17,6 +17,7 @@ import msgspec
 
 from agent.chain.journal.journal import FACTS_KEPT_ON_REKEY, Journal, read_facts
 from agent.chain.journal.postmortem import STATE_CHANGED_KIND, STOPPING_KIND
+from agent.context.node_key_copy import back_up_node_key, restore_node_key
 from agent.core.settings.config import Settings
 from agent.migrations import migrate
 from agent.process.event import Event
@@ -61,6 +62,7 @@ class NodeFolder:
         self._events_file = self.path / "events.json"
 
         identity_file = self.path / "identity_ed25519"
+        is_key_restored = restore_node_key(identity_file)
         self.fresh = not identity_file.exists()
         """True if this process generated the node's key."""
         if self.fresh:
@@ -94,12 +96,17 @@ class NodeFolder:
         """
         if not self.read_only:
             migrate(self.path)
+            back_up_node_key(identity_file, self.identity)
 
         # If the key is new but a journal exists, the old key was lost. Rescue the settings from that journal.
         old_settings = read_facts(journal_file) if self.fresh else {}
         self.journal = Journal(journal_file, self.identity, wrote_before=wrote_before, read_only=disk_error)
         self.journal.disk_reserve = self._reserve
 
+        if is_key_restored:
+            self.journal.problems.append(
+                f"node key {identity_file}: damaged or missing; restored from its copy"
+            )
         if old_settings:
             logger.debug("the node key was lost: restoring the operators' settings from the old journal")
             for fact in FACTS_KEPT_ON_REKEY:

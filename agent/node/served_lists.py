@@ -137,6 +137,7 @@ def _sources(handlers: NodeHandlers, history: AccessHistory) -> Sources:
         workload.kernel,
         workload.patches,
         workload.checks,
+        workload.chains,
         handlers.changes.tracker,
         handlers.resources.failures,
     )

@@ -22,6 +22,7 @@ from agent.chain.admin.admin_state import AdminState
 from agent.chain.admin.admin_state import Spec as SpecRecord
 from agent.chain.hlc import ORIGIN, Position
 from agent.chain.journal.effects import record_effect
+from agent.chain.replication.admin_copy import AdminCopy
 from agent.chain.replication.feed_server import ADMIN, ALERTS, JOBS
 from agent.chain.replication.feed_store import FeedStore
 from agent.chain.replication.journal_feed import JournalFeed
@@ -31,6 +32,7 @@ from agent.context.node_context import NodeContext
 from agent.core.api.audit import AuditRecord
 from agent.core.api.specs import SpecReach
 from agent.core.lists.list_spec import Row
+from agent.core.lists.listing import UnreadSource
 from agent.core.ops.message import NAMESPACE, Op, role_suffices
 from agent.core.ops.operators_file import Operators
 from agent.mesh.access.authority import Authority
@@ -46,6 +48,7 @@ from agent.process.ticker import longer_when_idle, tick_or_event
 from agent.programs.commit_checks import CommitChecks
 from agent.programs.copies.member_fitness import NonHosts
 from agent.programs.copies.user_chains import APPEND, UserChains
+from agent.programs.data_loss import DataLoss
 from agent.programs.engine import Engine
 from agent.programs.reconciler.inputs import LocalFailure
 from agent.programs.restore import OperatorStateRestore, SpecBackup
@@ -168,6 +171,8 @@ class NodeChains:
         self._checks = CommitChecks(swim, fanout, self.admin, self.trial)
         self.duplicates = DuplicateIdentity(lambda reason: context.events.emit("node.twins", reason=reason))
         self._spec_backup = SpecBackup(context.journal)
+        self._admin_copy = AdminCopy(self.store, context.mesh)
+        self.data_loss = DataLoss(context, self.store)
         self._restore = OperatorStateRestore(context, engine, self.store, self.admin)
         self._admin_changed: asyncio.Event = asyncio.Event()
         self._tasks = Tasks("chains", expected=(Refused,))
@@ -180,17 +185,34 @@ class NodeChains:
     async def begin(self) -> None:
         """Loads the admin chain from disk. If that fails, the daemons keep running under the local backup of the spec."""
         try:
+            await self._sync_admin_copy()
             state = await self.admin.load()
-            self._topics.admin_state_changed.publish(state)
-            self._apply_spec(state)
+            self.data_loss.begin(state)
+            self._publish(state)
         except Exception:
-            self._use_spec_backup(lost=True)
+            self._use_spec_backup()
             raise
-        if state.spec is None:
-            self._use_spec_backup(lost=self.store.lost)
+        if self.data_loss.lacks_spec(state.spec):
+            self._use_spec_backup()
 
-    def _use_spec_backup(self, *, lost: bool) -> None:
-        backup = self._spec_backup.fallback(lost=lost)
+    def _publish(self, state: AdminState) -> None:
+        spec = self.spec if self.spec_record == state.spec else None
+        self._topics.admin_state_changed.publish(self.data_loss.update(state, spec))
+        self._apply_spec(state)
+
+    async def _sync_admin_copy(self) -> None:
+        """Updates the second copy of the admin chain, or repairs from it, while no other host has the chain."""
+        is_writable_host = self._swim.local.record.is_host and not self._context.folder.read_only
+        if is_writable_host and not self._other_hosts():
+            await self._admin_copy.sync()
+
+    def unread(self) -> list[UnreadSource]:
+        """Returns the monitoring gaps that lost data or an unusable spec cause."""
+        gaps = [UnreadSource("spec", problem) for problem in self.spec_problems()]
+        return [*gaps, *self.data_loss.unread(is_alone=not self._other_hosts())]
+
+    def _use_spec_backup(self) -> None:
+        backup = self._spec_backup.load()
         if backup is not None and backup != self.spec:
             self.spec = backup
             reason = "the chain with this spec was lost; this node uses its own copy: apply the spec again"
@@ -215,10 +237,10 @@ class NodeChains:
             self._admin_changed.clear()
             self.access.own.reload()
             state = await self.admin.catch_up()
-            self._topics.admin_state_changed.publish(state)
-            self._apply_spec(state)
+            self._publish(state)
             await self.access.own.save()
             await self._restore.apply()
+            await self._sync_admin_copy()
             if self._audit is not None:
                 self._audit.drop_idle_index()
             if time.monotonic() - saved_at >= SAVE_EVERY_S:
@@ -232,6 +254,7 @@ class NodeChains:
         await self.replicas.stop()
         with log_and_ignore(logger, "saving the admin state", Refused, TimeoutError):
             async with asyncio.timeout(1.0):
+                await self._sync_admin_copy()
                 await self.admin.save()
         await self.store.close()
 
@@ -304,10 +327,14 @@ class NodeChains:
         """Activates the admin chain's current spec, if it has changed and this node can read it."""
         # Without a spec, a removed node runs no daemons, checks or patch windows.
         is_removed = state.is_locked_out(id_text(self._context.id))
-        wanted = None if is_removed else self.trial.spec_in_force(state.spec)
+        is_outdated = self.data_loss.lacks_spec(state.spec)
+        wanted = None if is_removed or is_outdated else self.trial.spec_in_force(state.spec)
         if wanted != self._chain_spec:
             self._chain_spec = wanted
             self._spec_wanted_s = time.monotonic()
+        if is_removed and self.spec_record is None and self.spec != FleetSpec():  # it ran under its backup
+            self.spec = FleetSpec()
+            self._topics.spec_accepted.publish(self.spec)
         if wanted is None and self.spec_record is not None:  # the only spec became void
             voided = self.spec_record
             self.spec = FleetSpec()
@@ -365,7 +392,7 @@ class NodeChains:
         """True if the mesh has an active spec but this node has none, because it hasn't arrived or needs a newer
         version.
         """
-        return self._chain_spec is not None and self.spec_record is None
+        return (self._chain_spec is not None and self.spec_record is None) or self.data_loss.is_unknown
 
     def spec_problems(self) -> list[str]:
         """Returns a problem message if this node can't parse the active spec, or has failed to fetch it in time."""
@@ -405,8 +432,7 @@ class NodeChains:
                 message, signature, by, spec, timeout_s=COMMIT_WAIT_S
             )
             state = await self.admin.catch_up()
-            self._topics.admin_state_changed.publish(state)
-            self._apply_spec(state)
+            self._publish(state)
         return committed
 
     async def _commit_access(self, record: AccessRecord, by: str) -> CommitResult:
@@ -422,9 +448,7 @@ class NodeChains:
             )
         if exchanges:
             await asyncio.wait(exchanges, timeout=COMMIT_WAIT_S)
-        state = await self.admin.catch_up()
-        self._topics.admin_state_changed.publish(state)
-        self._apply_spec(state)
+        self._publish(await self.admin.catch_up())
         return committed
 
     async def result(self, op_id: str, verb: str, result: str, reason: str | None, *, last: bool) -> None:

@@ -6,6 +6,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -15,8 +16,11 @@ from agent.context.node_context import NodeContext
 from agent.core.ops.message import Op, role_suffices
 from agent.core.ops.op_args import Tags
 from agent.core.rights import ADMIN
+from agent.process.system.disk_threads import write_later
+from agent.process.system.small_files import write_file
 from agent.spec.spec_file import FleetSpec
 from agent.spec.tag_rights import newly_matching_entries
+from discovery.error_log import log_and_ignore
 from discovery.errors import Refused
 from discovery.gossip_pool import GossipPool
 from discovery.member import MAX_TAGS, tags_excess
@@ -24,6 +28,8 @@ from discovery.wording import some_names
 
 logger = logging.getLogger(__name__)
 
+COPY_FILE = "tags.json"
+"""A copy of the tag changes. Without them, a host would drop out of the checks and daemons that select it."""
 Change = tuple[str | None, str | None]
 """(configured value, new value) of a tag that `qd tag` changed. None means that the tag is absent."""
 
@@ -45,9 +51,19 @@ def merge_tags(configured: Mapping[str, str], changes: Mapping[str, Change]) -> 
 
 
 def _stored_changes(context: NodeContext) -> dict[str, Change]:
-    """Returns the tag changes that are stored in the journal."""
-    changes: dict[str, Change] = context.journal.get(TAGS, {}, dict[str, Change])
+    """Returns the tag changes that are stored in the journal, after restoring them if the journal was lost."""
+    journal = context.journal
+    if journal.counters["journal_replaced"] and journal.get(TAGS) is None:
+        with log_and_ignore(logger, "restoring the tags", OSError, msgspec.MsgspecError):
+            saved = (context.folder.path / COPY_FILE).read_bytes()
+            journal.set(TAGS, msgspec.json.decode(saved, type=dict[str, Change]) or None)
+    changes: dict[str, Change] = journal.get(TAGS, {}, dict[str, Change])
     return changes
+
+
+def _save_copy(context: NodeContext, changes: Mapping[str, Change]) -> None:
+    path = context.folder.path / COPY_FILE
+    write_later(path, partial(write_file, path, msgspec.json.encode(changes), durable=True))
 
 
 class NodeTags:
@@ -68,7 +84,10 @@ class NodeTags:
         self._spec = spec
         self._on_change = on_change
         self._changing = asyncio.Lock()
-        tags = merge_tags(context.settings.tag, _stored_changes(context))
+        changes = _stored_changes(context)
+        if changes:
+            _save_copy(context, changes)
+        tags = merge_tags(context.settings.tag, changes)
         if tags != pool.swim.local.record.tags:
             pool.swim.update_self(time.monotonic(), tags=tags)  # before the node joins
 
@@ -123,6 +142,7 @@ class NodeTags:
             if configured.get(key) != wanted.get(key)
         }
         await self._context.journal.set_durably(TAGS, changes or None)
+        _save_copy(self._context, changes)
         self._pool.swim.update_self(time.monotonic(), tags=wanted)
         self._pool.flush()
         self._context.topics.own_record_changed.publish()

@@ -75,18 +75,15 @@ class SpecBackup:
         with log_and_ignore(logger, "backing up the spec", Refused):
             self._journal.set(SPEC, None if text is None else {"text": text})
 
-    def fallback(self, *, lost: bool) -> FleetSpec | None:
-        """Returns the backed-up spec if this node has lost the admin log that normally supplies it; otherwise None.
+    def text(self) -> str | None:
+        text = self._journal.get(SPEC, {}).get("text")
+        return text if isinstance(text, str) else None
 
-        Pass `lost=True` if the loss was detected at this start of the agent. It is remembered for later starts.
-        """
-        backup = self._journal.get(SPEC, {})
-        if not (lost or backup.get("alone")) or not isinstance(backup.get("text"), str):
-            return None
-        # `alone` records the loss for later starts, until `save` replaces the backup.
-        self._journal.set(SPEC, {**backup, "alone": True})
+    def load(self) -> FleetSpec | None:
+        """Returns the backed-up spec, or None if there is none or it can't be parsed."""
+        text = self.text()
         with log_and_ignore(logger, "parsing the spec backup", LocalError):
-            return read_spec(backup["text"], already_applied=True)
+            return None if text is None else read_spec(text, already_applied=True)
         return None
 
 

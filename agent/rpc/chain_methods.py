@@ -74,13 +74,13 @@ class ChainMethods:
 
         spec = chains.spec_record
         is_withheld = link.login.kind == MESH and not role_suffices(link.login.role, OPERATE)
-        content = None if spec is None or is_withheld else chains.admin.spec_bytes(spec)
+        content = chains.data_loss.kept_spec() if spec is None else chains.admin.spec_bytes(spec)
         return {
             "op_id": spec.op_id if spec else None,
             "by": spec.by if spec else None,
             "at_ms": spec.at_ms if spec else None,
             "sha256": spec.sha256 if spec else None,
-            "content": content,
+            "content": None if is_withheld else content,
             "withheld": is_withheld,
             "unconfirmed": next(iter(chains.trial.rows()), None),
             # Which live members have received the spec.

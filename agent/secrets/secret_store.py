@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Set
 from pathlib import Path
 
 from agent.chain.admin.secrets import Contact, Secret
@@ -41,12 +41,16 @@ class SecretStore:
         self.holder = holder
         self.secrets: Mapping[str, Secret] = {}
         self.contacts: Mapping[str, Contact] = {}
+        self.retained: Set[str] = frozenset()
+        """Digests of values that stay although no secret or contact refers to them, because its record was lost."""
         self._folder = folder
         self._identity = identity
         self._now_s = now_s
         self._current_digests: set[str] = set()
         """Digests of the mesh's current secrets and contacts."""
         self._envelopes: dict[str, bytes] = {}
+        self._unreadable: set[str] = set()
+        """Names of the files that can't be decrypted. They stay until replaced, because the right key may return."""
         self._pending_until_s: dict[str, float] = {}
         """The expiry time of each value that no record refers to yet, by digest."""
         self._is_dirty = True
@@ -67,9 +71,14 @@ class SecretStore:
             for digest, until in self._pending_until_s.items()
             if digest not in self._current_digests and until > self._now_s()
         }
-        for digest in self._envelopes.keys() - self._current_digests - self._pending_until_s.keys():
+        for digest in self.stored_digests() - {
+            *self._current_digests,
+            *self._pending_until_s,
+            *self.retained,
+        }:
             logger.debug("deleting a value that no secret or contact refers to")
-            del self._envelopes[digest]
+            self._envelopes.pop(digest, None)
+            self._unreadable.discard(digest)
             self._is_dirty = True
         self._save_later()  # after an error the next call tries again
         return changed
@@ -99,6 +108,10 @@ class SecretStore:
     async def wait_until_saved(self) -> None:
         """Waits until all values are on disk. Raises OSError if writing fails; the values stay in memory."""
         await write_in_order(self._save)
+
+    def stored_digests(self) -> set[str]:
+        """Returns the digests of all values and unreadable files."""
+        return self._envelopes.keys() | self._unreadable
 
     def has(self, stored: Secret) -> bool:
         return stored.sha256 in self._envelopes
@@ -130,7 +143,7 @@ class SecretStore:
         return None if envelope is None else readdress(envelope, self._identity, node_pub)
 
     def load(self) -> None:
-        """Loads the stored values on the first call. Deletes damaged files, so that their values are fetched again."""
+        """Loads the stored values on the first call. The value of a damaged file is fetched again."""
         if self._loaded:
             return
         paths = self._files() if self.holder else []
@@ -143,11 +156,8 @@ class SecretStore:
                 remember_secret(unseal(envelope, self._identity))
                 if digest_of(envelope) == path.name:
                     self._envelopes[path.name] = envelope
+        self._unreadable = {path.name for path in paths} - self._envelopes.keys()
         self._loaded = True
-        for path in self._files():
-            if path.name not in self._envelopes:
-                with log_and_ignore(logger, "deleting an unusable secret file", OSError):
-                    path.unlink()
 
     def _files(self) -> list[Path]:
         return list(self._folder.iterdir()) if self._folder.is_dir() else []
@@ -159,14 +169,16 @@ class SecretStore:
     def _save(self) -> None:
         """Writes a file for each new secret, and deletes the files of removed secrets. Runs in the writer thread."""
         self._is_dirty = False  # before the copy, so that a concurrent change isn't forgotten
+        unreadable = self._unreadable.copy()
         envelopes = self._envelopes.copy()
         try:
             files = {path.name for path in self._files()}
-            for name in files - envelopes.keys():
+            for name in files - envelopes.keys() - unreadable:
                 (self._folder / name).unlink(missing_ok=True)
-            for digest in envelopes.keys() - files:
+            for digest in envelopes.keys() - (files - unreadable):
                 self._folder.mkdir(exist_ok=True, mode=0o700)
                 write_file(self._folder / digest, envelopes[digest], durable=True)
+                self._unreadable.discard(digest)
         except OSError:
             self._is_dirty = True
             raise

@@ -174,7 +174,7 @@ def test_user_without_root_has_an_agent_of_his_own(operator: Operator, hosts: li
 def test_advice_for_a_damaged_node_key_works_on_its_host(operator: Operator, hosts: list[NspawnHost]) -> None:
     host = hosts[2]
     host.output(
-        "systemctl stop quarterdeck; truncate -s 0 /var/lib/quarterdeck/state/lab/web-3/identity_ed25519"
+        "systemctl stop quarterdeck; truncate -s 0 /var/lib/quarterdeck/state/lab/web-3/identity_ed25519*"
     )
     advice = host.ssh("qd doctor").stdout
     assert (

@@ -42,6 +42,7 @@ from agent.process.home import Home, make_identity, write_private
 from agent.process.system.folder_owner import is_agent_user
 from agent.process.system.textfiles import decode_text
 from agent.programs.copies import user_chains
+from agent.programs.data_loss import HOLDINGS_FACT
 from agent.programs.restore import SPEC
 from discovery.errors import LocalError, QuarterdeckError
 from discovery.wording import some_names
@@ -73,7 +74,7 @@ MESH_FILES = ("mesh.key", "identity_ed25519", "identity_ed25519.pub", "seeds")
 KEY_LISTS = ("authorized_operators", "authorized_meshes")
 CLIENT_CACHES = ("hosts.json", "known_agents", "access.json")
 """Files that `qd` or the agent writes by itself, so that a change isn't worth a notice."""
-UNSIGNED_FACTS = (SPEC, GENESIS_FACT, "invitations")
+UNSIGNED_FACTS = (SPEC, GENESIS_FACT, HOLDINGS_FACT, "invitations")
 """Values in the journal that an agent of this or the previous release acts on without checking a signature."""
 KEPT_CHAIN_KEYS = ("schema", "mesh", f"note {user_chains.STATE_KEY}")
 """The other keys in chains.db hold checkpoints of the admin chain, and say which signatures need no second check."""

@@ -309,7 +309,7 @@ class JournalLog(JournalWriter):
         updating.
         """
         reason = "the file was missing, though this node had written one"
-        self.problems.append(f"journal {self.path}: {reason}; started a new one")
+        self.problems.append(f"journal {self.path}: {reason}; started a new one, without this host's history")
         self._restart_chain(None, {"reason": reason})
         self._store_new_start()
 

@@ -427,7 +427,8 @@ class JournalWriter:
     def _continue_in(self, replacement: Replacement) -> None:
         """Restarts the journal in the file that replaces a damaged one, and carries over the salvaged data."""
         self.problems.append(
-            f"journal {self.path}: {replacement.reason}; moved to {replacement.aside.name} and started a new one"
+            f"journal {self.path}: {replacement.reason}; moved to {replacement.aside.name} and started a new one, "
+            "without this host's history"
         )
         self._facts = replacement.rows.facts
         self._pending_facts = dict(replacement.rows.facts)

@@ -22,7 +22,7 @@ from agent.chain.record import (
     record_hash,
     sign,
 )
-from agent.chain.replication import feed_tables, forks
+from agent.chain.replication import feed_tables
 from agent.chain.replication.feed_reader import FeedReader
 from agent.chain.replication.feed_tables import record_number, row_key
 from agent.chain.replication.group_commit import GroupCommit, Job, call_on_loop
@@ -47,6 +47,7 @@ from discovery.error_log import log_and_ignore, log_error
 from discovery.errors import LocalError, Refused, RemoteError
 from discovery.identity import Identity, id_text, node_id, verify
 from discovery.topic import Topic
+from discovery.wording import counted
 
 logger = logging.getLogger(__name__)
 
@@ -56,7 +57,8 @@ CHAINS_MAX = 10_000
 CHAIN_NAME_MAX = 128
 CHECKPOINT_COMMITS = 64
 ADMIN = "admin"
-LOST_FILE_TEXT = "empty or missing, though this node had written it; its records are fetched from other nodes"
+LOST_FILE_TEXT = "empty or missing, though this node had written it"
+RECOVERY_TEXT = "alerts, job steps and your own chains can only be restored from other hosts"
 
 
 class Draft(NamedTuple):
@@ -141,15 +143,14 @@ class FeedWriter(FeedReader):
 
         New records get higher numbers.
         """
-        self.lost = wrote_before and not (path.exists() and path.stat().st_size)
-        """True if the file existed before and is now missing or empty."""
+        is_lost = wrote_before and not (path.exists() and path.stat().st_size)
         self._file.create()
         self._open()
-        if self.lost:
+        if is_lost:
             logger.debug("%s was lost; appends wait until the own heads are confirmed", path.name)
             self._all_own_heads_lost = True
             self._lost_upto = unused_number(now_ms())
-            self.problems.append(f"chains {path}: {LOST_FILE_TEXT}")
+            self.problems.append(f"chains {path}: {LOST_FILE_TEXT}; {RECOVERY_TEXT}")
         self._reader = self._read_connection()
         self._jobs = GroupCommit(f"chains {path.name}", self._commit, self._file.close)
 
@@ -316,24 +317,33 @@ class FeedWriter(FeedReader):
         self._put_feed(msgspec.structs.replace(feed, head=head, bytes=feed.bytes + size))
         return links
 
-    def _merge_branches(self, chain: str, run: RecordRun) -> None:
-        """Ends a fork of this node's feed, and copies its stranded records, including those in `run`."""
+    def _merge_branches(self, chain: str, run: RecordRun) -> Feed:
+        """Takes this node's steps in merging a fork of the run's feed, and returns the feed's new state."""
+        from agent.chain.replication import forks  # late: most feeds never fork
+
         db = self._file.db
-        feed = self._feed(chain, self.pub)
-        if feed.fork is None and not feed.abandoned:
-            return
-        received = list(forks.signed_records(run))
-        if feed.fork is not None:
-            highest = max([feed.head.id, *(record.id for record in received)])
-            last = max(highest + FORK_GAP, unused_number(self._now_ms()))
-            self._write_own(feed, [Draft(DAMAGE_KIND, forks.marker_body(db, feed, feed.fork, last))], last)
-            feed = self._feed(chain, self.pub)
-        # The copy of another branch's marker can strand further records.
-        while records := forks.records_to_copy(db, feed, received):
-            copies = [Draft(each.kind, each.body, each.disposition, each.emitted_at_ms) for each in records]
-            self._write_own(feed, copies, feed.head.id)
-            self.counters["own_returned"] += 1
-            feed = self._feed(chain, self.pub)
+        feed = self._feed(chain, run.writer)
+        if run.writer == self.pub:
+            received = list(forks.signed_records(run))
+            if feed.fork is not None:
+                highest = max([feed.head.id, *(record.id for record in received)])
+                last = max(highest + FORK_GAP, unused_number(self._now_ms()))
+                self._write_own(
+                    feed, [Draft(DAMAGE_KIND, forks.marker_body(db, feed, feed.fork, last))], last
+                )
+                feed = self._feed(chain, self.pub)
+            # The copy of another branch's marker can strand further records.
+            while records := forks.records_to_copy(db, feed, received):
+                copies = [
+                    Draft(each.kind, each.body, each.disposition, each.emitted_at_ms) for each in records
+                ]
+                self._write_own(feed, copies, feed.head.id)
+                self.counters["own_returned"] += 1
+                feed = self._feed(chain, self.pub)
+        updated = forks.delete_copied(db, feed)
+        if updated != feed:
+            self._put_feed(updated)
+        return updated
 
     def _merge(self, chain: str, runs: Sequence[RecordRun]) -> MergeResult:
         result = MergeResult({})
@@ -353,10 +363,8 @@ class FeedWriter(FeedReader):
                 feed_tables.put_fork(db, feed.id, verdict.fork)
             if updated != feed:
                 self._put_feed(updated)
-            if not feed.is_journal:
-                if run.writer == self.pub:
-                    self._merge_branches(chain, run)
-                updated = self._delete_copied(chain, run.writer)
+            if not feed.is_journal and (updated.fork is not None or updated.abandoned):
+                updated = self._merge_branches(chain, run)
 
             result.added += len(verdict.rows)
             if run.writer == self.pub and verdict.rows:
@@ -366,13 +374,6 @@ class FeedWriter(FeedReader):
             for number in verdict.damaged:
                 self._quarantine(chain, run.writer, number, "its bytes don't fit the writer's signature")
         return result
-
-    def _delete_copied(self, chain: str, writer: bytes) -> Feed:
-        feed = self._feed(chain, writer)
-        updated = forks.delete_copied(self._file.db, feed)
-        if updated != feed:
-            self._put_feed(updated)
-        return updated
 
     def _report_verdict(self, chain: str, feed: Feed, verdict: Verdict, result: MergeResult) -> None:
         subject = f"chain {chain}, records of {id_text(feed.node)}"
@@ -555,8 +556,10 @@ class FeedWriter(FeedReader):
             self._file.run_transaction(lambda: self._copy_rows(db, aside, feeds), durable=True)
         self._all_own_heads_lost = opening
         self._own_head_confirmed.clear()
+        (kept,) = db.execute("SELECT count(*) FROM records").fetchone()
         self.problems.append(
-            f"chains {self.path}: {reason}; moved to {aside.name}, its readable records were kept"
+            f"chains {self.path}: {reason}; moved to {aside.name}, of which {counted(kept, 'record')} could be "
+            f"read; {RECOVERY_TEXT}"
         )
         self.counters["file_replaced"] += 1
         self._read()

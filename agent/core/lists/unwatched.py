@@ -40,6 +40,12 @@ NOT_ROOT = "root"
 """Subject of the gap that every agent without root has."""
 NOT_ROOT_LABEL = "root-only data"
 """Name of that gap in lists of problems, where "root on web-2" would read as a user or a file system."""
+DATA_LOSS = "data-loss"
+"""Subject of the gap of a host that has lost its spec, contacts or secrets, and its name in `qd ack`."""
+DATA_LOSS_ACK = "dataloss"
+"""The id under which `qd ack data-loss` is stored among the acknowledged alerts."""
+REFETCH_MS = 30_000
+"""Time in which a host can restore lost data from other hosts, before the loss notifies."""
 SERVICE_SOURCES = ("systemd", "docker", "podman", "containers", "proxmox", "libvirt", "lxc")
 """Prefixes of the subjects whose gaps hide units, containers or guests."""
 DELIVERY_FAILED = "its last delivery failed"
@@ -118,7 +124,9 @@ def unwatched_problems(row: ListedUnwatched) -> Iterator[Problem]:
         # Don't notify a failing contact about its own failure.
         not_to=row.subject if row.kind == CONTACT else "",
     )
-    if row.kind == SOURCE:
+    if (row.kind, row.subject) == (SOURCE, DATA_LOSS):
+        problem = _data_loss_problem(row, problem)
+    elif row.kind == SOURCE:
         # Data sources that stop working together on one host share a notification.
         others = [f"Also not watched there: {some_names(row.others)}"] if row.others else []
         problem = problem._replace(
@@ -127,6 +135,20 @@ def unwatched_problems(row: ListedUnwatched) -> Iterator[Problem]:
             lag_ms=SAME_CAUSE_MS,
         )
     yield problem
+
+
+def _data_loss_problem(row: ListedUnwatched, gap: Problem) -> Problem:
+    title = subject_on_node("stored data", row.node)
+    return gap._replace(
+        rank=Rank.FAILING if row.state == UNSEEN else Rank.HEALTHY,
+        label="stored data",
+        status="lost",
+        title=title,
+        text=f"{title} was lost: {row.reason}",
+        state=DATA_LOSS,
+        is_urgent=True,
+        is_recovering=(row.since_ms or 0) < REFETCH_MS,
+    )
 
 
 def is_lasting_gap_shown(label: str, *, is_read_only: bool) -> bool:
@@ -166,9 +188,10 @@ UNWATCHED = ListSpec(
         {
             **dict.fromkeys((SOURCE, CHECK), "{title} is watched again {after}"),
             CONTACT: "{title} accepts notifications again {after}",
+            DATA_LOSS: "{title} was restored, or its loss accepted, {after}",
             TWINS: "only one host has the key of {subject} now, {after}",
         },
-        ends_unlisted=lambda state: state == TWINS,
+        ends_unlisted=lambda state: state in (TWINS, DATA_LOSS),
         every_s=15,
     ),
 )

@@ -9,6 +9,7 @@ from agent.alerts.collect.whole_list import WholeList
 from agent.alerts.records import holds
 from agent.alerts.route.receivers import Receiver
 from agent.chain.admin.admin_state import Acked, AdminState, Silence
+from agent.core.lists.unwatched import REFETCH_MS
 from agent.spec.builtin_alerts import active_rules
 from agent.spec.parser import read_spec
 from agent.views.registry import VIEWS
@@ -359,6 +360,16 @@ def test_twins_ring_at_once():
     mesh = watched()
     mesh.unwatched = [lost("n2", kind="twins", node=None, node_id=None)]
     assert mesh.titles(3) == ["a: not watched: twins n2"]
+
+
+def test_data_loss_notifies_unless_peers_restore_it_at_once_and_ends_with_its_row():
+    mesh = watched()
+    mesh.unwatched = [lost("data-loss", since_ms=REFETCH_MS - 10_000)]
+    assert mesh.titles(3) == []
+    mesh.unwatched = [lost("data-loss", since_ms=REFETCH_MS)]
+    assert mesh.titles(30) == ["a: not watched: stored data on n2"]
+    mesh.unwatched = []
+    assert mesh.titles(120) == ["a: over: not watched: stored data on n2"]
 
 
 def test_failed_undo_is_an_event():

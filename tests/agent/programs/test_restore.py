@@ -76,17 +76,11 @@ def test_settings_of_a_node_under_its_former_name_are_reported(tmp_path: Path) -
     place._lock.close()
 
 
-def test_node_that_lost_its_chains_uses_its_own_copy_of_the_spec(tmp_path: Path) -> None:
-    text = '[[daemon]]\nname = "web"\ncommand = ["web"]\n'
+def test_spec_backup_returns_the_last_saved_spec(tmp_path: Path) -> None:
     with Journal(tmp_path / "journal.db", Identity.from_seed(b"t" * 32)) as journal:
         kept = SpecBackup(journal)
-        assert kept.fallback(lost=True) is None
-        kept.save(text)
-        assert kept.fallback(lost=False) is None  # the chain has none, and says the truth
-        for lost in (True, False):  # and it does so after the next start
-            found = kept.fallback(lost=lost)
-            assert found is not None and [daemon.name for daemon in found.daemon] == ["web"]
-        kept.save(text)
-        assert kept.fallback(lost=False) is None
+        assert kept.load() is None
+        kept.save('[[daemon]]\nname = "web"\ncommand = ["web"]\n')
+        assert [daemon.name for daemon in kept.load().daemon] == ["web"]
         kept.save(None)
-        assert kept.fallback(lost=True) is None
+        assert kept.load() is None

@@ -9,7 +9,7 @@ import pytest
 
 from agent.chain.admin.secrets import Secret
 from agent.process.masking import mask_message
-from agent.secrets.envelope import digest_of, seal
+from agent.secrets.envelope import digest_of, seal, unseal
 from agent.secrets.secret_store import PENDING_RETENTION_S, SecretStore
 from discovery.errors import Refused
 from discovery.identity import Identity
@@ -52,13 +52,16 @@ def test_value_whose_record_never_comes_is_deleted(tmp_path: Path) -> None:
     assert files(tmp_path) == []
 
 
-def test_damaged_file_is_deleted_and_its_value_is_lacking(tmp_path: Path) -> None:
-    secrets = stored(SecretStore(tmp_path, ME, holder=True), b"hunter2")
-    (tmp_path / secrets["db"].sha256).write_bytes(b"\0" * 100)
-    store = SecretStore(tmp_path, ME, holder=True)
+def test_file_that_cannot_be_decrypted_stays_until_its_value_is_fetched_again(tmp_path: Path) -> None:
+    secrets = stored(first := SecretStore(tmp_path, ME, holder=True), b"hunter2")
+    digest = secrets["db"].sha256
+    new_key = Identity.generate()
+    store = SecretStore(tmp_path, new_key, holder=True)
     store.reconcile(secrets, {})
-    assert (store.missing_digests(), files(tmp_path)) == ({secrets["db"].sha256}, [])
+    assert (store.missing_digests(), files(tmp_path)) == ({digest}, [digest])
     assert "on this host" in store.why_missing("db")
+    store.put(first.envelope_for(digest, new_key.pub))
+    assert unseal((tmp_path / digest).read_bytes(), new_key) == b"hunter2"
 
 
 def test_host_that_became_limited_deletes_all_and_takes_none(tmp_path: Path) -> None:

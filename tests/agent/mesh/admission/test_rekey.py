@@ -43,14 +43,16 @@ def test_new_key_comes_with_the_cordon_and_only_while_the_node_is_stopped(tmp_pa
     place.journal.close()
     with Journal(former, place.identity) as journal:
         assert journal.problems  # it is the former key's
-    (place.path / "identity_ed25519").unlink()
+    for name in ("identity_ed25519", "identity_ed25519.copy"):
+        (place.path / name).unlink()
     place._lock.close()
     place = NodeFolder(settings, home)
     assert place.journal.get(STANDING) == {"cordoned": True}
     assert "so the mesh sees a new node" in place.journal.problems[-1]
     place.journal.close()
     place._lock.close()
-    (place.path / "identity_ed25519").write_bytes(b"")
+    for name in ("identity_ed25519", "identity_ed25519.copy"):
+        (place.path / name).write_bytes(b"")
     with pytest.raises(LocalError, match=r"empty, perhaps after a crash of the host; .* `qd rekey web1`"):
         NodeFolder(settings, home)
     assert replace_node_key(home, "lab", "web1").before is None

@@ -17,6 +17,7 @@ from agent.core.lists.alerts import ALERTS, ListedAlert
 from agent.core.lists.checks import CHECKS
 from agent.core.lists.list_spec import Row
 from agent.core.lists.listing import Listing, Query
+from agent.core.lists.unwatched import DATA_LOSS, DATA_LOSS_ACK, UNWATCHED
 from agent.spec.selector import ALL_HOSTS
 from discovery.errors import Refused
 from discovery.wording import some_names
@@ -218,13 +219,27 @@ reason_option = click.option(
 def ack(scope: Scope, ids: tuple[str, ...], reason: str | None) -> int:
     """Acknowledge firing alerts to stop their reminders.
 
-    ID: an id from `qd alerts` or a prefix of one, or the affected host, check or service.
+    ID: an id from `qd alerts` or a prefix of one, or the affected host, check or service. `data-loss` accepts
+    that a host has lost stored data.
 
     \b
     Example:
       qd ack k3f9a2
     """
+    if ids == (DATA_LOSS,):
+        return run_async(_ack_data_loss(scope, reason_field("ack", reason)))
     return run_async(_ack(scope, ids, reason_field("ack", reason)))
+
+
+async def _ack_data_loss(scope: Scope, reason: Fields) -> int:
+    """Accepts the loss in each mesh that reports one. Otherwise dismisses the reports about damaged files."""
+    async with await scope.attach() as client:
+        gaps = (await client.fetch(UNWATCHED, Query(mesh=scope.mesh))).typed_rows()
+        meshes = {str(gap.mesh) for gap in gaps if gap.subject == DATA_LOSS} or {scope.mesh or client.mesh}
+        fields = {"ids": [DATA_LOSS_ACK], **reason}
+        ops = [(await _committing_node(client, mesh), fields) for mesh in sorted(meshes)]
+        results = await send_op(scope, "ack", ops)
+    return report(scope, "ack", [{**result, "target": DATA_LOSS, "state": None} for result in results])
 
 
 async def _ack(scope: Scope, ids: Sequence[str], reason: Fields) -> int:
