@@ -30,14 +30,15 @@ from agent.chain.verify import RecordRef, RecordRun, feed_genesis_hash
 from agent.core.ops import message as opmessage
 from discovery.identity import Identity, id_text
 from tests.agent.chain.chain_records import (
-    GENESIS,
     MESH,
     NODES,
     NOW_MS,
     OPS1,
     OPS2,
     STRANGER,
+    access_of,
     body_of,
+    event,
     fingerprint,
     mesh_op,
     node_op,
@@ -46,6 +47,7 @@ from tests.agent.chain.test_admin_fold import LATER, Made, history, lively, scra
 
 A, B, C, READER = NODES[:4]
 FAR = 10**9
+NO_RECORDS = access_of()
 
 
 class Commits:
@@ -58,8 +60,11 @@ class Commits:
         raise AssertionError
 
 
-def chain_over(store: FeedStore, now_ms: Callable[[], int] = lambda: LATER, **options: Any) -> AdminChain:
-    return AdminChain(store, Commits(), READER, MESH, GENESIS, now_ms=now_ms, **options)
+def chain_over(
+    store: FeedStore, now_ms: Callable[[], int] = lambda: LATER, access=(NO_RECORDS,), **options: Any
+) -> AdminChain:
+    """The last item of `access` is the current access set."""
+    return AdminChain(store, Commits(), READER, lambda: access[-1], now_ms=now_ms, **options)
 
 
 async def parcels_of(made: list[Made], place: Path) -> dict[bytes, list[RecordRun]]:
@@ -98,12 +103,14 @@ def test_any_way_to_come_and_any_restart_gives_the_state_of_a_fold_from_the_begi
 
     async def scenario(place: Path) -> None:
         now_ms = NOW_MS
+        access = [NO_RECORDS]
+        events = sorted(history(seed), key=lambda each: (each.position, each.digest))
 
         def now() -> int:
             return now_ms
 
         store = FeedStore(place / "chains.db", READER, MESH)
-        chain = chain_over(store, now, hold=hold)
+        chain = chain_over(store, now, access, hold=hold)
         left = {writer: list(found) for writer, found in given_by.items()}
         while left:
             writer = dice.choice(sorted(left))
@@ -111,6 +118,7 @@ def test_any_way_to_come_and_any_restart_gives_the_state_of_a_fold_from_the_begi
             left = {writer: more for writer, more in left.items() if more}
             await store.merge(ADMIN, some, durable=False)
             now_ms += dice.randrange(40_000)
+            access.append(access_of(events[: 4 * len(access)]))
             chance = dice.random()
             if chance < 0.5:
                 await chain.catch_up()
@@ -119,16 +127,17 @@ def test_any_way_to_come_and_any_restart_gives_the_state_of_a_fold_from_the_begi
             if chance < 0.3:
                 await chain.save()
             if dice.random() < 0.3:
-                chain = chain_over(store, now, hold=hold)
+                chain = chain_over(store, now, access, hold=hold)
                 await chain.load()
         now_ms = LATER
+        access.append(access_of(events))
         state = await chain.catch_up()
         wanted, verdicts = scratch(seed)
         assert state == wanted and chain.state() == wanted
         reported = dict(verdicts)
-        by_position = {event.position: reported[event.digest] for event in history(seed)}
-        for event, verdict in await chain.verdicts():
-            assert by_position[event.position] == verdict
+        by_position = {each.position: reported[each.digest] for each in events}
+        for each, verdict in await chain.verdicts():
+            assert by_position[each.position] == verdict
         await store.close()
 
     with TemporaryDirectory() as place:
@@ -272,7 +281,8 @@ def test_revocation_reaches_back_behind_the_checkpoint_and_a_late_record_too(tmp
     async def scenario() -> None:
         made = drains(60, B, OPS2) + drains(60, A, OPS1, 100)
         store = await filled(tmp_path, made)
-        chain = chain_over(store, hold=4)
+        access = [NO_RECORDS]
+        chain = chain_over(store, access=access, hold=4)
         await chain.load()
         assert chain.fold.count > 100
         args = {"fingerprint": fingerprint(OPS2), "last": [NOW_MS + 10, 0, id_text(B.id), 10]}
@@ -282,6 +292,7 @@ def test_revocation_reaches_back_behind_the_checkpoint_and_a_late_record_too(tmp
             (C, 1, Stamp(NOW_MS + 300, 0), body_of(cut, OPS1), OP),
             (C, 2, Stamp(NOW_MS + 5, 0), body_of(late, OPS2), OP),
         ]
+        access.append(access_of([event(*more[0])]))
         for parcel in (await parcels_of(more, tmp_path / "more"))[C.pub]:
             await store.merge(ADMIN, [parcel], durable=False)
             chain.state()
@@ -289,7 +300,7 @@ def test_revocation_reaches_back_behind_the_checkpoint_and_a_late_record_too(tmp
         verdicts = [verdict and verdict.code for _, verdict in await chain.verdicts()]
         assert verdicts.count("revoked") == 50 and verdicts.count(None) == 72
         assert chain.state().desired(id_text(NODES[4].id)).cordoned
-        again = chain_over(store, hold=4)
+        again = chain_over(store, access=access, hold=4)
         assert await again.load() == chain.state()
         await store.close()
 
@@ -479,8 +490,10 @@ def test_listed_op_becomes_void_when_a_revocation_reaches_back(tmp_path: Path) -
     async def scenario() -> None:
         store = await filled(tmp_path, drains(1, B, OPS2))
         with Journal(tmp_path / "journal.db", READER) as journal:
-            audit = AuditReader(chain_over(store), store, journal, own="node/x", me=READER.id)
+            access = [NO_RECORDS]
+            audit = AuditReader(chain_over(store, access=access), store, journal, own="node/x", me=READER.id)
             assert (await audit.entries())[0].verdict is None
+            access.append(access_of([event(*revocation)]))
             await store.merge(ADMIN, (await parcels_of([revocation], tmp_path))[C.pub], durable=False)
             assert (await audit.entries())[0].verdict.code == "revoked"
         await store.close()

@@ -5,10 +5,9 @@ import hashlib
 import msgspec
 import pytest
 
-from agent.chain.admin.admin_fold import AdminFold
 from agent.chain.admin.admin_record import OWN, own_body
 from agent.chain.admin.admin_rules import EVERY_INCARNATION
-from agent.chain.admin.admin_state import Acked, Ended, FoldState, LockOut, Silence
+from agent.chain.admin.admin_state import Acked, Ended, FoldState, Silence
 from agent.chain.admin.size_limit import check_size_limit
 from agent.chain.hlc import Stamp
 from agent.core.ops.message import NAMESPACE
@@ -16,7 +15,6 @@ from discovery import sshsig
 from discovery.identity import id_text
 from discovery.sshkey import TOUCHED, blob_of, strings
 from tests.agent.chain.chain_records import (
-    GENESIS,
     NODES,
     NOW_MS,
     OPS1,
@@ -25,6 +23,7 @@ from tests.agent.chain.chain_records import (
     body_of,
     event,
     fingerprint,
+    folded,
     line,
     mesh_op,
     ulid,
@@ -42,7 +41,7 @@ class Chain:
     """Folds one record a millisecond. Record n has the op id `ulid(n)`. Each method returns the code of a void record."""
 
     def __init__(self):
-        self.fold = AdminFold(GENESIS, checkpoint_every=1)
+        self.fold = folded(checkpoint_every=1)
         self.state = self.fold.state
         self.number = 1
 
@@ -68,18 +67,11 @@ def chain():
     return Chain()
 
 
-def test_stolen_nodes_accumulate_and_only_the_latest_lock_out_can_finish(chain):
-    def locked_out():
-        return [node for node in (A_ID, B_ID, C_ID) if chain.state.is_locked_out(node)]
-
-    chain.op("lock_out", hosts=[A_ID, C_ID], stolen=[B_ID])
+def test_removed_node_stays_forgotten_however_often_it_restarts(chain):
+    chain.op("remove", nodes=[B_ID])
+    chain.op("lock_out", hosts=[A_ID], stolen=[C_ID])
     assert chain.state.desired(B_ID).ended == Ended(NOW_MS + 1, EVERY_INCARNATION)
-    chain.op("lock_out", hosts=[A_ID])
-    assert chain.op("finish_lock_out", lock_out=ulid(1), generation=2) == "superseded"
-    assert locked_out() == [B_ID, C_ID]
-    chain.op("finish_lock_out", lock_out=ulid(2), generation=4)
-    assert chain.state.lock_out == LockOut(ulid(2), frozenset({A_ID}), 4)
-    assert locked_out() == [B_ID]
+    assert chain.state.desired(C_ID).ended == Ended(NOW_MS + 2, EVERY_INCARNATION)
 
 
 def test_forgotten_node_loses_its_stopped_services_its_orders_and_its_place_in_jobs(chain):
@@ -226,7 +218,7 @@ def test_revoked_authority_takes_back_what_its_certificates_signed(chain):
 
 @pytest.mark.parametrize(("flags", "code"), [(TOUCHED, None), (0, "not_touched")])
 def test_record_of_a_hardware_key_needs_a_touch(flags, code):
-    fold = AdminFold(f'environment="QD_ROLE=admin" {SK_KEY}')
+    fold = folded(genesis=f'environment="QD_ROLE=admin" {SK_KEY}')
     signed = event(A, 1, Stamp(NOW_MS, 0), body_of(mesh_op("rotate_key", {}, 1, A), OPS1))
     refusal = fold.refusal(msgspec.structs.replace(signed, signer=blob_of(SK_KEY), flags=flags), NOW_MS)
     assert (refusal and refusal.code) == code

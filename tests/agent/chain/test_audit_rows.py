@@ -12,7 +12,7 @@ import click
 import pytest
 
 from agent.chain import Gated
-from agent.chain.admin.admin_fold import AdminFold
+from agent.chain.admin.access_record import AccessRecord
 from agent.chain.admin.admin_record import OWN, RESULT, own_body, result_body
 from agent.chain.admin.admin_state import AdminState, Revocation, parse_grant
 from agent.chain.admin.audit_rows import (
@@ -38,7 +38,6 @@ from discovery.rpc import Method
 from discovery.versions import LEVEL
 from docs.json_keys import keys_of
 from tests.agent.chain.chain_records import (
-    GENESIS,
     MESH,
     NODES,
     NONCE,
@@ -46,9 +45,11 @@ from tests.agent.chain.chain_records import (
     OPS1,
     OPS2,
     STRANGER,
+    access_of,
     body_of,
     event,
     fingerprint,
+    folded,
     line,
     mesh_op,
     node_op,
@@ -63,10 +64,7 @@ LATER = NOW_MS + 10**7
 
 
 def judged(*events: Any) -> list[Any]:
-    fold = AdminFold(GENESIS)
-    fold.add(events)
-    fold.advance()
-    return fold.verdicts()
+    return folded(events).verdicts()
 
 
 def rows(judged: Any, journals: dict[str, list[Record]], *, with_bytes: bool = False) -> list[dict[str, Any]]:
@@ -312,10 +310,9 @@ def test_op_signed_with_a_certificate_verifies_through_its_authority(tmp_path: P
 
 
 def test_roster_is_listed_with_those_who_were_revoked() -> None:
-    fold = AdminFold(GENESIS)
     granted = mesh_op("grant_operator", {"line": line(STRANGER, "ops3", "operate")}, 1, A)
     cut = mesh_op("revoke_operator", {"fingerprint": fingerprint(OPS2)}, 2, A)
-    fold.add(
+    fold = folded(
         [event(A, n, Stamp(NOW_MS, n), body_of(m, OPS1, "ops1")) for n, m in enumerate((granted, cut), 1)]
     )
     state = fold.advance()
@@ -325,16 +322,15 @@ def test_roster_is_listed_with_those_who_were_revoked() -> None:
         ("ops3", "operate", False),
         ("ops2", None, True),
     ]
-    assert listed[0]["last"] == [NOW_MS, 2, id_text(A.id), 2]
+    assert listed[0]["last"] == [NOW_MS, 1, id_text(A.id), 1]
     assert (listed[1]["by"], listed[1]["last"], listed[2]["revoked"]["by"]) == ("ops1", None, "ops1")
 
 
 def test_revocation_is_dated_by_itself_and_not_by_what_it_stands_behind() -> None:
-    fold = AdminFold(GENESIS)
     ahead = event(B, 1, Stamp(NOW_MS + 60_000, 0), body_of(node_op("cordon", 1, C, NOW_MS + 60_000), OPS1))
     cut = mesh_op("revoke_operator", {"fingerprint": fingerprint(OPS2)}, 2, A)
     behind = {**body_of(cut, OPS1, "ops1"), "after": [NOW_MS + 60_000, 1]}
-    fold.add([ahead, event(A, 1, Stamp(NOW_MS, 0), behind)])
+    fold = folded([ahead, event(A, 1, Stamp(NOW_MS, 0), behind)])
     assert operator_rows(fold.advance(), {})[-1]["revoked"]["at_ms"] == NOW_MS
 
 
@@ -352,8 +348,8 @@ class Answering:
             {"b": [refusal(5, "role", "no")]},
             with_bytes=True,
         )
-        self.fold = AdminFold(GENESIS)
-        self.fold.advance()
+        self.events = []
+        self.fold = folded()
         self.ops: list[bytes] = []
         self.hello = {"level": LEVEL}
 
@@ -401,11 +397,10 @@ class Answering:
         made = event(
             A, number, Stamp(NOW_MS + number, 0), body_of(message, OPS1, "ops1") | {"signature": signature}
         )
-        why = self.fold.refusal(made, NOW_MS)
-        if why is not None:
+        for why in access_of(self.events).merged([AccessRecord(message, signature)]).refused:
             return {"op_id": made.op_id, "result": "refused", "reason": why.sentence, "code": why.code}
-        self.fold.add([made])
-        self.fold.advance()
+        self.events.append(made)
+        self.fold = folded(self.events)
         return {"op_id": made.op_id, "result": "done", "reason": None, "code": None}
 
 

@@ -8,12 +8,22 @@ from agent.chain.admin.admin_fold import AdminFold
 from agent.chain.admin.admin_state import AdminState
 from agent.chain.hlc import Stamp
 from agent.core.ops.secret_args import CONTACTS_MAX
-from tests.agent.chain.chain_records import GENESIS, NODES, NOW_MS, OPS1, body_of, event, fingerprint, mesh_op
+from tests.agent.chain.chain_records import (
+    GENESIS,
+    NODES,
+    NOW_MS,
+    OPS1,
+    access_of,
+    body_of,
+    event,
+    fingerprint,
+    mesh_op,
+)
 
 
 def folded(*ops: tuple[str, dict[str, Any]]) -> tuple[AdminState, list[str | None]]:
     """Returns the state after these ops, one a millisecond, and the code of each that is void."""
-    fold = AdminFold(GENESIS)
+    fold = AdminFold(GENESIS, access_of().state)
     for number, (verb, args) in enumerate(ops, 1):
         body = body_of(mesh_op(verb, args, number, NODES[0]), OPS1)
         fold.add([event(NODES[0], number, Stamp(NOW_MS + number, 0), body)])

@@ -28,7 +28,7 @@ VERBS_WITHOUT_EFFECT = {
     "act only on what the node has accepted earlier": "restart_daemons confirm",
     "are only recorded by their target; each node decides for itself what it does about them": """order withdraw_order
         forget forget_mesh ack silence job job_pause job_resume job_cancel rotate_key apply set_secret remove_secret
-        add_contact remove_contact grant_operator revoke_operator lock_out finish_lock_out""",
+        add_contact remove_contact grant_operator revoke_operator lock_out finish_lock_out admit remove join claim_name""",
 }
 METHODS_WITHOUT_EFFECT = {
     "carry a signed op, whose verb decides": """hello challenge known_keys op run run_resume copy confirm_change invite
@@ -41,7 +41,7 @@ METHODS_WITHOUT_EFFECT = {
         service_history own_service_history job_obstacles
         own_alerts own_chains own_changes own_checks own_config own_contacts own_daemons own_defects own_disks
         own_events own_failures own_hardware own_history own_past own_patches own_ping_port own_refusals own_services
-        own_unconfirmed own_unsendable own_unwatched own_usage own_lock_out own_kept_out own_operators own_images""",
+        own_unconfirmed own_unsendable own_unwatched own_usage own_waiting own_kept_out own_operators own_images""",
     "leave out the part that the node refuses": "own_search test_alert own_test_contact probe_checks",
     "read folder sizes or probe an address, for the role `operate`": "own_du own_reach own_suggestions",
     "quote one line about a failure": "log_cause",
@@ -51,7 +51,7 @@ METHODS_WITHOUT_EFFECT = {
         evict confirm migrate keep_copies kept_copy snapshot newest_snapshot offer_snapshot secret_values keep_secret
         check_news kept_checks job_lacks reads_spec""",
     "keep the mesh connected": """push_pull gossip by_relay echo keyring watched_meshes machine inventory ages
-        connect_back relay arrive directory backbone_push_pull knock admission join greet own_greet prove_mesh_key vouch""",
+        connect_back relay arrive directory backbone_push_pull knock admission join greet own_greet access spread_access unsigned_nodes""",
 }
 SPEC_TABLES = {
     "daemon": Effect.RUN_PROGRAMS,

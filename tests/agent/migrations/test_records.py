@@ -14,7 +14,7 @@ from agent.spec.builtin_alerts import active_rules, without_inheritance
 from agent.spec.parser import read_spec
 from discovery.identity import verify
 from discovery.time_units import HOUR_MS
-from tests.agent.chain.chain_records import GENESIS, MESH, NODES, NOW_MS, OPS1, body_of, mesh_op
+from tests.agent.chain.chain_records import GENESIS, MESH, NODES, NOW_MS, OPS1, access_of, body_of, mesh_op
 
 NODE = NODES[0]
 SPEC = b'[[alert]]\nname = "mesh down"\nwhen = "meshes expired:yes shop"\n'
@@ -33,7 +33,7 @@ def state_after(
     body = body_of(mesh_op(verb, args, 1, NODE), OPS1, "ops1", spec)
     del body["level"]
     blob = stored(OP, body | extra | {"hlc": [NOW_MS, 0]})
-    fold = AdminFold(GENESIS)
+    fold = AdminFold(GENESIS, access_of().state)
     fold.add([read_event(decode(blob), record_hash(blob), NODE.pub, MESH)])
     return fold.advance()
 

@@ -68,7 +68,8 @@ class World:
             ),  # type: ignore[arg-type]
             authority=Authority(Operators(self.home.operators_file), self._now),
             invitations=nobody,
-            ssh_join=SshJoin(me, nobody, ring, Tasks("links")),
+            ssh_join=SshJoin(me, nobody, ring, nobody, nobody, Tasks("links")),
+            access=nobody,
         )
 
     def _emit(self, kind: str, **fields: Any) -> None:

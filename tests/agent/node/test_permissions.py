@@ -19,7 +19,7 @@ from typing import Any
 import pytest
 
 from agent.chain.admin import admin_record
-from agent.chain.admin.admin_fold import AdminFold
+from agent.chain.admin.access_record import AccessRecord
 from agent.chain.hlc import Stamp
 from agent.core.ops.message import NAMESPACE, ROLES, VERBS, build_op, decode_op
 from agent.core.ops.operators_file import Operators
@@ -46,9 +46,11 @@ from tests.agent.chain.chain_records import (
     NONCE,
     NOW_MS,
     OPS1,
+    access_of,
     body_of,
     event,
     fingerprint,
+    folded,
     line,
     mesh_op,
     ulid,
@@ -66,6 +68,7 @@ LOGINS: list[tuple[str, LoginKind, Role | None]] = [
     ("mesh that operates", "mesh", "operate"),
     ("newcomer", "join", None),
     ("holder of the mesh's key", "knock", None),
+    ("returning node", "node", None),
     ("backbone", "backbone", None),
 ]
 MEMBER, PEOPLE, MESHES = {"member"}, {"home", "observer", "operator", "admin"}, {"mesh", "mesh that operates"}
@@ -100,8 +103,8 @@ METHODS: dict[str, set[str]] = {
     "test_contact": OPERATING,
     "mask_secrets": OPERATING,
     **dict.fromkeys(("own_contacts", "own_test_contact", "secret_values", "keep_secret"), MEMBER),
-    **dict.fromkeys(("own_operators", "own_lock_out", "own_kept_out"), MEMBER),
-    **dict.fromkeys(("prove_mesh_key", "vouch"), PEOPLE),
+    **dict.fromkeys(("own_operators", "own_waiting", "own_kept_out"), MEMBER),
+    **dict.fromkeys(("spread_access", "unsigned_nodes"), PEOPLE),
     **dict.fromkeys(("nodes", "meshes", "watch", "resolve", "doctor", "keys", "operators", "audit"), PEOPLE),
     **dict.fromkeys(
         ("daemons", "disks", "hardware", "failures", "others_events", "past", "history", "chains", "holders"),
@@ -126,7 +129,7 @@ METHODS: dict[str, set[str]] = {
         MEMBER | MESHES,
     ),
     "echo": MEMBER,
-    **dict.fromkeys(("push_pull", "gossip", "by_relay", "keyring", "own_refusals", "own_chains"), MEMBER),
+    **dict.fromkeys(("push_pull", "gossip", "by_relay", "own_refusals", "own_chains"), MEMBER),
     **dict.fromkeys(("chain_vectors", "chain_pull", "chain_push", "chain_trace", "chain_latest"), MEMBER),
     **dict.fromkeys(("holdings", "holdings_changed", "place", "evict", "confirm", "migrate"), MEMBER),
     "reads_spec": MEMBER,
@@ -149,6 +152,8 @@ METHODS: dict[str, set[str]] = {
     "admission": {"newcomer"},
     "join": {"newcomer"},
     "knock": {"holder of the mesh's key"},
+    "access": MEMBER | PEOPLE | {"holder of the mesh's key", "returning node"},
+    "keyring": MEMBER | {"returning node"},
     "backbone_push_pull": {"backbone"},
 }
 
@@ -183,7 +188,7 @@ async def may_call(handler: Any, login: Login) -> bool:
     return True
 
 
-APPENDER = {"hello", "challenge", "op", "known_keys", "holders", "prove_mesh_key", "vouch"}
+APPENDER = {"hello", "challenge", "op", "known_keys", "holders", "access"}
 """Methods for a program whose key may only append."""
 
 
@@ -282,6 +287,8 @@ OPS: dict[str, Need] = {
         "operate", EVERYWHERE, {"name": "file", "hash": HASH, "list": HASH, "size": 1, "replicas": 2}
     ),
     "rotate_key": Need("admin", EVERYWHERE),
+    "admit": Need("admin", EVERYWHERE, {"nodes": [{"pub": bytes(32), "name": "web", "secrets": True}]}),
+    "remove": Need("admin", EVERYWHERE, {"nodes": ["0" * 16]}),
     "lock_out": Need("admin", EVERYWHERE, {"hosts": ["0" * 16]}),
     "finish_lock_out": Need("admin", EVERYWHERE, {"lock_out": "0" * 26, "generation": 2}),
     "apply": Need("admin", EVERYWHERE, {"sha256": hashlib.sha256(SPEC).hexdigest()}),
@@ -352,11 +359,10 @@ class World:
             ) and not who.certificate:
                 genesis.append(f"{who.options},{plain}" if who.options else plain)
         (place / "authorized_operators").write_text("\n".join(listed))
-        self.fold = AdminFold(genesis)
         revoked = next(who for who in SIGNERS if who.code == "revoked")
         gone = mesh_op("revoke_operator", {"fingerprint": fingerprint(revoked.key)}, 1, A)
         order = mesh_op("order", OPS["order"].fields, 8, NODES[1])
-        self.fold.add(
+        self.fold = folded(
             [
                 event(A, 1, Stamp(NOW_MS - 10, 0), body_of(gone, OPS1)),
                 event(NODES[1], 1, Stamp(NOW_MS - 10, 0), body_of(order, OPS1)),
@@ -369,9 +375,10 @@ class World:
                     )
                     for number, verb in enumerate(("set_secret", "add_contact"), 2)
                 ),
-            ]
+            ],
+            genesis,
         )
-        self.fold.advance()
+        self.access = access_of([event(A, 1, Stamp(NOW_MS - 10, 0), body_of(gone, OPS1))], genesis)
         file = Operators(place / "authorized_operators")
         self.authority = Authority(file, lambda: self.fold.state)
 
@@ -408,11 +415,14 @@ class World:
             return
         if verb in ("run", "copy", "confirm"):
             return  # its target alone has it on record
+        if VERBS[verb].changes_access and verb != "invite":
+            for why in self.access.merged([AccessRecord(message, armored)]).refused:
+                raise why
+            return
         content = SPEC if verb == "apply" else None
         body = admin_record.op_body(decode_op(message), message, armored, "x", content)
         why = self.fold.refusal(event(A, 2, Stamp(NOW_MS, 0), body), NOW_MS)
-        # The fold checks the signer before it finds that no lock-out has begun.
-        if why is not None and (verb, why.code) != ("finish_lock_out", "superseded"):
+        if why is not None:
             raise why
 
 
@@ -422,7 +432,7 @@ def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
 
 
 def test_every_op_has_a_row() -> None:
-    assert OPS.keys() == VERBS.keys()
+    assert OPS.keys() == VERBS.keys() - {"join", "claim_name"}, "no operator signs those two"
 
 
 @pytest.mark.parametrize("who", SIGNERS, ids=lambda who: who.name)

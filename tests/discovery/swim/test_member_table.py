@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 
 from discovery import wire
@@ -92,12 +94,16 @@ def test_view_hash_depends_on_the_records_and_not_on_their_history() -> None:
 
 def test_expelled_member_returns_only_when_admitted_and_with_a_higher_incarnation() -> None:
     node = Observer(1, 2)
-    node.swim.admit_only(lambda other: other == ID[2])
+    admitted = {ID[2]}
+    gate = SimpleNamespace(
+        admits=admitted.__contains__, admits_record=lambda record, *_: record.id in admitted
+    )
+    node.swim.admit_only(gate)
     assert of(Evicted, node.call(node.swim.expel, ID[1]))
     assert not sent(node.tell(1, wire.Hello(4, update(1, incarnation=2).record)))
     node.tell(2, update(1, incarnation=2), update(0))
-    assert node.swim.counters == {"locked_out": 2}
-    node.swim.admit_only(lambda other: True)
+    assert node.swim.counters == {"not_admitted": 3}
+    admitted.add(ID[1])
     node.tell(2, update(1))
     assert ID[1] not in node.swim.members
     node.tell(2, update(1, incarnation=2))

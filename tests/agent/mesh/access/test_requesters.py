@@ -6,7 +6,6 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from agent.chain.admin.admin_fold import AdminFold
 from agent.core.api.logs import SERVICE_LOG
 from agent.core.ops.operators_file import Operators
 from agent.core.tickets import LIFETIME_MS, NAMESPACE, Terms, Ticket, requester, with_ticket
@@ -21,7 +20,7 @@ from discovery.links import Login
 from discovery.rpc import to_wire
 from discovery.versions import LEVEL
 from tests.agent.alerts.virtual_time import virtual_time
-from tests.agent.chain.chain_records import line
+from tests.agent.chain.chain_records import folded, line
 
 ENTRY, TARGET, OTHER, ADMIN, OPERATOR, OBSERVER, LOCAL, STRANGER = (
     Identity.from_seed(bytes([number]) * 32) for number in range(1, 9)
@@ -43,7 +42,7 @@ class Hosts:
     """The connected agent, whose file lists LOCAL, and the target, whose file is empty."""
 
     def __init__(self, folder):
-        state = AdminFold(ROSTER).state
+        state = folded(genesis=ROSTER).state
         (folder / "entry").write_text(line(LOCAL, "root@entry"))
         self.target_file = folder / "target"
         self.target_file.write_text("")

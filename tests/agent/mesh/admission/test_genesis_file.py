@@ -33,6 +33,7 @@ from tests.agent.chain.chain_records import (
     OPS1,
     OPS2,
     STRANGER,
+    access_of,
     body_of,
     event,
     fingerprint,
@@ -112,7 +113,7 @@ SAVED = with_revocation(
 
 
 def folded(genesis, *events):
-    fold = AdminFold(genesis)
+    fold = AdminFold(genesis, access_of(events, genesis).state)
     fold.add(events)
     state = fold.advance()
     return set(state.roster) - set(state.cuts), [reason and reason.code for _, reason in fold.verdicts()]

@@ -25,8 +25,8 @@ from agent.mesh.admission.keyring import (
     pack_ring,
     parse_key_file,
     received_keys,
-    start_lock_out,
     start_rotation,
+    start_urgent_rotation,
     switch_ring,
     unpack_ring,
 )
@@ -286,6 +286,10 @@ class Mesh:
             me=node,
             identity=lambda: identity,
             members=lambda: {n: m for n, m in self.members.items() if n != node},
+            is_member=self.members.__contains__,
+            may_get_keys=lambda other: (
+                other in self.members and not self.nodes[node]._is_excluded(self.members[other])
+            ),
             call=call,
             emit=emit,
         )
@@ -505,30 +509,11 @@ def test_nonsense_of_a_member_gets_our_ring_and_changes_nothing(tmp_path: Path, 
     rotating(tmp_path, test)
 
 
-def test_lock_out_overrides_a_running_rotation_and_retires_all_other_keys_in_a_second() -> None:
+def test_urgent_rotation_overrides_a_running_rotation_and_retires_all_other_keys_in_a_second() -> None:
     running = start_rotation(switched(60_000).ring, C, 60_000)
-    ring = switch_ring(start_lock_out(running, b"n" * 32, 8))
-    assert (ring.generation, ring.primary) == (8, b"n" * 32)
+    ring = switch_ring(start_urgent_rotation(running, b"n" * 32))
+    assert (ring.generation, ring.primary) == (6, b"n" * 32)
     assert {key.raw: key.retire_ms for key in ring.old} == {B: 1000, C: 1000}
-
-
-def test_key_of_a_lock_out_counts_as_retired_only_once_it_opens_no_packet(tmp_path: Path) -> None:
-    async def test(mesh: Mesh) -> None:
-        node = mesh.nodes[1]
-        opener = Opener(node.keyring(), "p")
-        node.bind(SimpleNamespace(opener=opener, rotate=opener.rotate))
-        await node.rotate_for_lock_out(4, "ops1", "op")
-        assert not node.has_retired_keys_before(4)
-        mesh.run()
-        await mesh.until(lambda: mesh.settled(4), "it has switched")
-        assert not node.has_retired_keys_before(4)
-        assert node.has_retired_keys_before(2)
-        await asyncio.sleep(1.1)
-        assert node.has_retired_keys_before(4)
-        with pytest.raises(RemoteError):
-            opener.open(Sealer(Keyring([A]), "p", 2, 0, bytes(8)).seal(b""), 0.0)
-
-    rotating(tmp_path, test, 1)
 
 
 def test_member_with_the_old_key_gets_the_ring_unless_it_is_expelled_first(tmp_path: Path) -> None:

@@ -46,12 +46,8 @@ class Site:
         self.admits_others = True
         self.asked_to_admit = 0
 
-        def admits(node: int) -> bool:
-            self.asked_to_admit += 1
-            return self.admits_others
-
-        swim: Any = SimpleNamespace(members={}, admits=admits)
-        self.namesakes = NameConflicts(me, self.port, swim, ring, seeds)
+        swim: Any = SimpleNamespace(members={})
+        self.namesakes = NameConflicts(me, self.port, swim, ring, seeds, lambda node: not self.admits_others)
         self._running = asyncio.create_task(self.namesakes.run())
 
     def close(self) -> None:

@@ -71,7 +71,6 @@ class Bench:
             self.life,
             cast(Any, engine),
             invitations=none,
-            lock_outs=none,
             keys=none,
             tags=cast(Any, SimpleNamespace(check=None)),
         )
@@ -310,7 +309,7 @@ def handle(verb: str, **args: Any) -> tuple[str | None, list[Any]]:
     parts.reserve_token = Mock()
     parts.check = Mock(side_effect=Refused("role", "this tag needs an admin"))
     engine = Mock()
-    own = NodeHandlers(None, None, engine, invitations=parts, lock_outs=parts, keys=parts, tags=parts)
+    own = NodeHandlers(None, None, engine, invitations=parts, keys=parts, tags=parts)
     asked = decode_op(mesh_op(verb, args, 1, NODES[0]))
 
     async def steps() -> None:
@@ -333,6 +332,7 @@ def handle(verb: str, **args: Any) -> tuple[str | None, list[Any]]:
             {"node": OTHER, "name": "n", "op": "cordon", "args": {"x": 1}, "within_ms": 1},
             "malformed",
         ),
+        ("finish_lock_out", {"lock_out": ulid(9), "generation": 4}, "old_build"),
         ("tag", {"add": {"role": "db"}}, "role"),
         ("run", {"argv": ["uptime"]}, "unsupported"),
     ],
@@ -344,8 +344,3 @@ def test_op_is_refused_by_the_check_of_its_verb(verb: str, args: dict, code: str
 def test_rotation_and_invitation_get_their_signed_durations() -> None:
     assert handle("rotate_key", retire_ms=1000) == (None, [call.rotate(1000, "ops1", ulid(1))])
     assert handle("invite", ttl_ms=2000) == (None, [call.reserve_token(ulid(1), 2000, "ops1")])
-
-
-def test_lock_out_replaces_the_key_only_after_its_confirmation() -> None:
-    _, calls = handle("finish_lock_out", lock_out=ulid(9), generation=4)
-    assert calls == [call.wait_until_confirmed(ulid(9), 4), call.rotate_for_lock_out(4, "ops1", ulid(1))]
