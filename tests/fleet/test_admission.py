@@ -22,6 +22,7 @@ from agent.process.home import Home
 from discovery.identity import Identity
 from discovery.seal import Keyring, Sealer
 from tests.fleet.harness import BIN, Agent, Fleet
+from tests.fleet.machines import wait_for_members
 from tests.needs import need
 from tests.waiting import wait_until
 
@@ -148,10 +149,7 @@ def test_operator_below_admin_may_neither_invite_nor_rotate(fleet: Fleet, tmp_pa
     assert_refused(fleet.qd("rotate-key", "--operator-key", str(key)), 4, "admin")
     assert key_generation(fleet.home) == 0
     add_operator(fleet, f'environment="QD_ROLE=admin" {key.with_suffix(".pub").read_text()}', alone=True)
-    wait_until(
-        lambda: "here_alone" in fleet.qd("invite", *outside, home=tmp_path / "elsewhere").stderr,
-        "an admin of one host may not invite either",
-    )
+    assert_refused(fleet.qd("invite", *outside, home=tmp_path / "elsewhere"), 4, "qd operators grant")
     fleet.qd_json("operators", "grant", str(key.with_suffix(".pub")), "--role", "admin")
     assert decode_token(fleet.qd("invite", *outside, home=tmp_path / "elsewhere").stdout).mesh == "alpha"
 
@@ -183,7 +181,7 @@ def test_second_agent_and_rekeyed_agent_wait_until_they_are_admitted(fleet: Flee
     assert_refused(fleet.qd("admit", "d"), 2, "no such node")
     assert "without secrets" in fleet.qd("admit", "b").stdout
     assert "with all secrets" in fleet.qd("admit", "c").stdout
-    fleet.converged([a, b, c])
+    wait_for_members(a, b, c)
     assert waiting() == {}
 
 

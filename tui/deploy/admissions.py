@@ -182,11 +182,11 @@ class Admissions:
         """Returns True if a host outside the plans runs as root, and holds all secrets."""
         replaced = {plan.host.node for plan in plans} | {node.id for plan in plans for node in plan.former}
         rows = [row for row in await self.membership.rows() if row.is_host]
-        excluded = replaced | {
-            node for node, member in self._access.state.members.items() if not member.secrets
-        }
         return any(
-            host.id not in excluded and not host.read_only and host.max_role in (None, "admin")
+            host.id not in replaced
+            and self.has_secrets(host.id)
+            and not host.read_only
+            and host.max_role in (None, "admin")
             for host in rows or self.membership.stored_hosts()
         )
 
@@ -199,6 +199,11 @@ class Admissions:
                 f"new hosts get the operators of {self._mesh} that this machine has stored: {names}; revoke any key "
                 "that lost its access since"
             )
+
+    def has_secrets(self, node: str) -> bool:
+        """Returns True if a node of the mesh may hold all secrets, as any node from before the upgrade does."""
+        member = self._access.state.members.get(node)
+        return member is None or member.secrets
 
     async def knows(self, plan: PlannedHost) -> bool:
         """Returns True if the mesh has, or had, the host's node."""
@@ -239,7 +244,7 @@ class Admissions:
             raise HostError(
                 f"has the node key of {member.name}; give it a new one there with `qd rekey {plan.settings.name}`"
             )
-        return Admitted(pub, plan.settings.name, plan.secrets)
+        return Admitted(pub, plan.settings.name, None if plan.is_right_open else plan.secrets)
 
     async def rejoin_after_upgrade(self, plan: PlannedHost) -> NodeRow | None:
         """Admits an upgraded host that the mesh didn't see, and returns its new status. Returns None for a member.

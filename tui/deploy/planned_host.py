@@ -42,6 +42,8 @@ class PlannedHost(NamedHost):
     """None if that can be decided only after the upgrade."""
     secrets: bool = True
     """True if the host may hold all secrets after the deployment."""
+    is_right_open: bool = False
+    """True if the host keeps its secrets only until a later deployment decides."""
     had_secrets: bool | None = None
     """The same before the deployment. None for a new host."""
     secrets_effects: Sequence[str] = ()

@@ -82,7 +82,7 @@ class MemberGate:
         for record in [record for record in self._refused.values() if self._is_admitted(record)]:
             del self._refused[record.id]
             self._callers.pop(record.id, None)
-            swim.greet(record, now, over_ssh=False)
+            swim.greet(record, now, over_ssh=True)  # tells it of its admission
         self._pool.flush()
 
     # --- nodes without an admission

@@ -122,7 +122,8 @@ class SshJoin:
                 body = (await link.call(KNOCK, request, TIMEOUT_S)).get("body")
         finally:
             link.abort()
-        if not body or not isinstance(body, bytes):
+        # A node that has just been admitted must fetch that record, or it would reject the member that accepts it.
+        if not body or not isinstance(body, bytes) or not self._access.is_member(self._context.id):
             return False
         logger.debug("joining through %s over SSH", addr_text(effect.addr))
         self._pool.swim.merge_ssh_hello_response(body, node, effect.addr, time.monotonic())

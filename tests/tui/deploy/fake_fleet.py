@@ -22,6 +22,7 @@ from agent.core.lists.list_spec import ListSpec
 from agent.core.lists.listing import Listing
 from agent.core.lists.nodes import ListedNode, decode_node
 from agent.core.lists.operators import OPERATORS
+from agent.core.lists.secrets import SECRETS
 from agent.core.ops.message import NAMESPACE
 from agent.mesh.admission.access_file import AccessFile
 from agent.mesh.admission.bootstrap import make_join_bundle
@@ -189,6 +190,10 @@ class FakeClient(contextlib.AbstractAsyncContextManager["FakeClient"]):
         return [{"rows": self._node_rows() + self.fleet.away_rows}]
 
     async def fetch(self, spec: ListSpec, *_: object) -> Listing:
+        if spec is SECRETS:
+            return Listing(
+                [{"name": name, "by": "ops", "at_ms": 0} for name in self.fleet.secrets], row_type=spec.row
+            )
         if spec is not OPERATORS:
             return Listing(self.fleet.chains, row_type=spec.row)
         chain = self.fleet.admin_chains[self.name]
@@ -250,6 +255,7 @@ class FakeFleet:
         self.away_rows: list[dict[str, Any]] = []
         self.chains: list[dict[str, Any]] = []
         self.admin_chains = {name: AdminChain() for name in self.hosts}
+        self.secrets: list[str] = []
         self.inherited: list[UnsignedNode] = []
         self.without_access = {TOO_OLD}
         """The versions whose agents have no access set."""

@@ -332,3 +332,14 @@ def test_machine_without_keys_admits_nobody_to_a_silent_mesh(fleet: FakeFleet) -
         host.stop_agent()
     assert fleet.deploy("web-3")[0]["reason"] == "no host answers"
     assert fleet.home.meshes() == []
+
+
+@pytest.mark.parametrize("flags", ["--read-only", "--no-secrets"])
+def test_last_running_holder_keeps_the_secrets(fleet: FakeFleet, flags: str) -> None:
+    fleet.secrets = ["db"]
+    for name in ("web-1", "web-2"):
+        fleet.away_rows.append(fleet.row(fleet.hosts[name]) | {"away": True, "state": "dead"})
+        fleet.hosts[name].stop_agent()
+    (row,) = fleet.deploy(f"web-3 {flags}")
+    assert "no other running host holds" in (row["reason"] or fleet.stderr)
+    assert rights(fleet, "web-3")["web-3"]

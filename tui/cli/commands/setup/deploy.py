@@ -187,6 +187,7 @@ async def _deploy(scope: Scope, hosts: Sequence[str], settings: dict[str, Any], 
     from tui.deploy.old_hosts import require_all_old_hosts
     from tui.deploy.procedure import install, preview, target_mesh
     from tui.deploy.python_choice import Planner
+    from tui.deploy.secrets_forecast import forecast_secrets
     from tui.deploy.unrouted_rules import name_unrouted_rules
 
     tasks = host_tasks(hosts)
@@ -207,6 +208,7 @@ async def _deploy(scope: Scope, hosts: Sequence[str], settings: dict[str, Any], 
         planner = Planner(python, scope.options["wheels"], scope.home, print_notice)
         plans = await gather_successful(each.host.task.guarded(planner.plan(each)) for each in configured)
         plans = await admissions.plan(await plan_modes(plans, membership), settings["secrets"])
+        plans = await forecast_secrets(plans, admissions, is_requested=settings["secrets"] is False)
         require_all_old_hosts(plans, view)
         await check_access(scope, membership.mesh, plans, view)
         await admissions.name_restored_operators(plans)
