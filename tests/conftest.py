@@ -166,6 +166,7 @@ def pytest_runtest_logfinish() -> None:
 
     masking._spellings_by_secret.clear()
     masking._spellings = masking._Spellings()
+    masking._traces = ()
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:

@@ -23,6 +23,7 @@ from agent.checks.verdict import FRESH_PERIODS, evaluate_each_host, evaluate_res
 from agent.core.lists.checks import COMMAND, DISABLED, DOWN, PARTIAL, PENDING, UNKNOWN, UP
 from agent.core.ops.endpoint import parse_check_url
 from agent.process.masking import Source, mask
+from agent.spec.secret_rights import may_use_secrets
 from agent.spec.spec_file import CheckSpec
 from discovery.wording import some_names
 
@@ -535,6 +536,8 @@ class Aggregator:
         if has_probers:
             return Verdict(UNKNOWN, "no host has a fresh result")
         on = status.check.on.strip()
+        if not all(may_use_secrets(status.check, host) for host in self.roster.pool(status.check.on)):
+            return Verdict(UNKNOWN, "no host that can probe it may hold its secrets; name one in `on`")
         if not on and self.roster.pool():
             return Verdict(UNKNOWN, "the hosts that can reach it are offline")
         if on:

@@ -7,7 +7,7 @@ import asyncio
 import ipaddress
 import logging
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from math import inf
 from typing import TYPE_CHECKING
 
@@ -73,7 +73,15 @@ def now() -> Now:
 class CheckLoop:
     """The background task that probes, sends updates and saves check data. Exists while the spec has a check."""
 
-    def __init__(self, context: NodeContext, swim: Swim, inventory: Inventory, fanout: Fanout) -> None:
+    def __init__(
+        self,
+        context: NodeContext,
+        swim: Swim,
+        inventory: Inventory,
+        fanout: Fanout,
+        lacks_secrets: Callable[[int], bool],
+    ) -> None:
+        self._lacks_secrets = lacks_secrets
         self._context = context
         self._swim = swim
         self._inventory = inventory
@@ -241,7 +249,11 @@ class CheckLoop:
             if entry is None or entry[0] is not member.record:
                 entry = (member.record, _host(member.record, present=True))
             self._present[key] = entry
-        return [*self._offline_hosts(), *(host for _, host in self._present.values())]
+        hosts = [*self._offline_hosts(), *(host for _, host in self._present.values())]
+        return [
+            msgspec.structs.replace(host, lacks_secrets=True) if self._lacks_secrets(host.id) else host
+            for host in hosts
+        ]
 
     def _offline_hosts(self) -> list[Host]:
         inventory = self._inventory

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -59,7 +59,15 @@ OTHER_MESH_TIMEOUT_S = 5.0
 class CheckManager:
     """Starts and stops checks as the spec changes, and serves the list `checks` and the related RPC methods."""
 
-    def __init__(self, context: NodeContext, swim: Swim, inventory: Inventory, fanout: Fanout) -> None:
+    def __init__(
+        self,
+        context: NodeContext,
+        swim: Swim,
+        inventory: Inventory,
+        fanout: Fanout,
+        lacks_secrets: Callable[[int], bool],
+    ) -> None:
+        self._lacks_secrets = lacks_secrets
         self.ports: set[int] = set()
         """The port numbers in the URLs of all checks, regardless of host."""
         self.pings: PingInbox | None = None
@@ -83,7 +91,7 @@ class CheckManager:
             from agent.checks.check_loop import CheckLoop
             from agent.checks.check_methods import CheckMethods
 
-            loop = CheckLoop(self._context, self._swim, self._inventory, self._fanout)
+            loop = CheckLoop(self._context, self._swim, self._inventory, self._fanout, self._lacks_secrets)
             self._running = CheckMethods(loop, self._fanout)
         if self._running is not None and checks:
             self._running.loop.set_checks(spec.check)

@@ -18,6 +18,7 @@ import msgspec
 from agent.checks.reports import HostView
 from agent.core.ops.endpoint import Endpoint, is_loopback_host, parse_check_url
 from agent.spec.check_rules import COUNT, FAILURES, every_ms
+from agent.spec.secret_rights import may_use_secrets
 from agent.spec.selector import CONSOLE, read_selector
 from agent.spec.spec_file import CheckSpec
 from discovery.identity import id_text
@@ -43,6 +44,8 @@ class Host(msgspec.Struct, frozen=True, kw_only=True):
     """True if the host's `max_role` setting or its restriction forbids probing."""
     is_read_only: bool = False
     """True if the host probes like any other, but runs no command checks."""
+    lacks_secrets: bool = False
+    """True if the host was admitted without the right `secrets`."""
     planned: bool = False
     """True if the host is in planned maintenance."""
     may_stay_off: bool = False
@@ -226,8 +229,12 @@ class Roster:
         """Returns the online hosts that are candidates for probing a check with the selector `on`."""
         key = on, max(POOL, count)
         if key not in self._pools:
-            able = (host for host in self.matching(on) if host.present and not host.limited)
-            self._pools[key] = _spread("pool", able, key[1])
+            able = [host for host in self.matching(on) if host.present and not host.limited]
+            chosen = _spread("pool", able, key[1])
+            if any(host.lacks_secrets for host in chosen):  # Checks with secrets need candidates too.
+                holders = _spread("pool", (host for host in able if not host.lacks_secrets), key[1])
+                chosen += [host for host in holders if host not in chosen]
+            self._pools[key] = chosen
         return self._pools[key]
 
     def may_probe(self, host: str, on: str, count: int) -> bool:
@@ -237,7 +244,9 @@ class Roster:
     def candidates(self, on: str, count: int) -> object:
         """Returns a fingerprint of the members that affect the choice of probing hosts, to detect when to choose
         again."""
-        pool = [(host.id, _site(host), host.is_read_only) for host in self.pool(on, count)]
+        pool = [
+            (host.id, _site(host), host.is_read_only, host.lacks_secrets) for host in self.pool(on, count)
+        ]
         return pool, {host.id for host in self._away}
 
     def is_missing_views(self, target: Target, views: Mapping[str, HostView]) -> bool:
@@ -257,6 +266,8 @@ class Roster:
         able = self.pool(check.on, count)
         if target.host and not check.on.strip():
             able = _able_to_reach(target, able, self._away, views)
+        # This comes last, so that a host without a route to the target doesn't stand in for one without the secret.
+        able = [host for host in able if may_use_secrets(check, host)]
         chosen = _spread(check.name, able, count)
         if target.endpoint.scheme == "ping" and all(host.is_read_only for host in chosen):
             # A read-only host pings only with a grant, so the check might have no result at all.

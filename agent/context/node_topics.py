@@ -38,7 +38,7 @@ class NodeTopics:
         self.admin_state_changed: Topic[[AdminState]] = Topic()
         """Records of the admin chain were applied. The resulting state may be unchanged."""
         self.secrets_changed: Topic[[]] = Topic()
-        """The set of active secrets and contacts changed, or this node received the value of one."""
+        """The secrets and contacts, or the members' rights to them, changed; or this node received a value."""
         self.spec_accepted: Topic[[FleetSpec]] = Topic()
         """A new fleet spec became active."""
         self.replica_counts_changed: Topic[[Mapping[tuple[Literal["chain", "artifact"], str], int]]] = Topic()

@@ -152,6 +152,9 @@ def _subscribe_to_admin_state(components: Components, orders: OrderPickup) -> No
     topics.secrets_changed.subscribe(
         tasks.of("placement").retrying(workload.assignments.evaluate_soon),
         tasks.of("alerts").retrying(alerts.contacts_changed),
+        tasks.of("checks").retrying(workload.checks.members_changed),
+        tasks.of("copies").retrying(workload.last_copies.rights_changed),
+        tasks.of("copies").retrying(workload.snapshots.rights_changed),
     )
 
 
@@ -162,6 +165,7 @@ def _subscribe_to_spec(components: Components) -> None:
 
     topics.spec_accepted.subscribe(
         tasks.of("upkeep").retrying(lambda spec: _update_host_settings(components)),
+        tasks.of("secrets").retrying(workload.secrets.apply_spec),
         tasks.of("copies").retrying(workload.snapshots.apply_spec),
         tasks.of("placement").retrying(workload.assignments.apply_spec),
         tasks.of("jobs").retrying(workload.jobs.apply_spec),

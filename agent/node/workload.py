@@ -63,6 +63,7 @@ from agent.programs.node_chains import NodeChains
 from agent.programs.node_tags import NodeTags
 from agent.programs.secret_sync import SecretSync
 from agent.rpc.service_methods import make_host_services
+from agent.spec.secret_rights import lacks_secrets
 from discovery.identity import id_text
 from discovery.lifecycle import Cause, CauseCode
 from discovery.member import Record, Vitals
@@ -113,9 +114,12 @@ def make_workload(
     chains = NodeChains(context, swim, shutdown, engine, connections, fanout, network.access_sync, name_of)
     stack.add(chains)
 
+    def lacks_right(node: int) -> bool:
+        return lacks_secrets(chains.admin.state().members, node)
+
     own_snapshots = LocalSnapshots(engine.daemons, context.id)
     snapshot_files = SnapshotFiles(context.folder.path / "snapshots", context.identity)
-    snapshots = SnapshotCopies(own_snapshots, snapshot_files, swim, router)
+    snapshots = SnapshotCopies(own_snapshots, snapshot_files, swim, router, lacks_right)
     stack.add(snapshots)
     restore = SnapshotRestore(own_snapshots, snapshots, name_of)
     stack.add(restore)
@@ -124,7 +128,9 @@ def make_workload(
     assignments = Assignments(context, swim, shutdown, engine, chains, restore, overlap)
 
     host_services = make_host_services(context, engine, assignments, name_of)
-    last_copies = LastCopies(context.folder.path / "last_copies", context.id, swim, router, report_excerpt)
+    last_copies = LastCopies(
+        context.folder.path / "last_copies", context.id, swim, router, report_excerpt, lacks_right
+    )
     shares_logs = context.settings.max_role != OBSERVE
     log_copies = LogCopies(last_copies, engine.daemons.copied_log if shares_logs else lambda program: None)
     stack.add(log_copies)
@@ -163,7 +169,7 @@ def make_workload(
         keys=network.keys,
         tags=NodeTags(context, gossip.pool, lambda: chains.spec, assignments.evaluate_soon),
     )
-    checks = CheckManager(context, swim, network.federation.inventory, fanout)
+    checks = CheckManager(context, swim, network.federation.inventory, fanout, lacks_right)
     host_services.ports.wanted = checks.ports
     health = partial(_health_gate, host_services, checks, fanout, name_of)
     jobs = JobManager(context, swim, router, fanout, engine, chains, health, name_of)

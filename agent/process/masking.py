@@ -8,12 +8,15 @@ because the log handlers call it.
 from __future__ import annotations
 
 import base64
+import hashlib
 import json
 import re
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from enum import Enum, Flag, auto, unique
-from typing import NamedTuple, NewType
+from typing import Annotated, NamedTuple, NewType
 from urllib.parse import quote, quote_plus, unquote
+
+from msgspec import Meta
 
 from discovery.text import clean
 
@@ -25,12 +28,14 @@ SECRET_MIN_CHARS = 4
 """A shorter secret is not masked, because it would match inside ordinary words."""
 SECRETS_MAX = 1024
 """Number of secrets remembered. Replaced secrets stay masked, because a running daemon may still use the old value."""
+TRACE_PREFIX_CHARS = 3
 QUOTE_MAX_CHARS = 1000
 """Length to which a text is truncated before the search for passwords, whose patterns backtrack."""
 ADDRESS_SCHEMES = frozenset({"http", "https", "tcp", "tls", "dns", "ping", "nats", "json", "jsons"})
 """URL schemes whose host is an address. In other contact URLs, such as tgram://, the host is a token."""
 
 _URL = re.compile(r"\b([A-Za-z][A-Za-z0-9]{0,31})://(\S+)")
+_QUOTED_URL = re.compile(r"""\b([A-Za-z][A-Za-z0-9]{0,31})://[^\s"'\\]+""")
 _AUTHORITY_END = re.compile(r"[/?#]|\Z")
 _URL_TOKEN = re.compile(r"[\w%~+-]{12,}")
 _INVITATION = re.compile(r"qd1_[\w-]+")
@@ -66,7 +71,7 @@ class Source(Enum):
     UNIT_LOG = "a line of the systemd journal", Hide.SECRETS
     CONTAINER_LOG = "a line of a container's log", Hide.SECRETS
     KERNEL_LOG = "an error of the kernel", Hide.SECRETS
-    COMMAND_LINE = "the command line of a process", Hide.SECRETS
+    COMMAND_LINE = "the command line of a process", _QUOTE
     JOB_OUTPUT = "the last lines of a job's command", Hide.SECRETS
     FAILED_COMMAND = "the output that is kept of a failed command", Hide.SECRETS
     SETTING = "the value of a setting", Hide.SECRETS
@@ -101,6 +106,32 @@ class _Spellings(NamedTuple):
     """Enough for a text without base64. This saves a search for each of the many lines of a private key."""
 
 
+class Trace(NamedTuple):
+    """Recognises one spelling of a deleted secret without containing it. Logs keep the secret after its deletion."""
+
+    prefix: Annotated[str, Meta(min_length=1)]
+    """The first few characters, so that only a few positions in a text have to be hashed."""
+    length: Annotated[int, Meta(ge=SECRET_MIN_CHARS)]
+    salt: Annotated[bytes, Meta(max_length=hashlib.blake2s.MAX_KEY_SIZE)]
+    digest: bytes
+
+    @classmethod
+    def of(cls, spelling: str, salt: bytes) -> Trace:
+        digest = hashlib.blake2s(spelling.encode(errors="replace"), key=salt).digest()
+        return cls(spelling[: min(TRACE_PREFIX_CHARS, len(spelling) // 4)], len(spelling), salt, digest)
+
+    def find_in(self, text: str) -> str | None:
+        """Returns the spelling if `text` contains it."""
+        start = text.find(self.prefix)
+        while 0 <= start <= len(text) - self.length:
+            candidate = text[start : start + self.length]
+            if Trace.of(candidate, self.salt) == self:
+                return candidate
+            start = text.find(self.prefix, start + 1)
+        return None
+
+
+_traces: tuple[Trace, ...] = ()
 _spellings_by_secret: dict[str, set[str]] = {}
 _spellings = _Spellings()
 """Replaced as a whole, because other threads mask too."""
@@ -118,6 +149,17 @@ def remember_secret(value: bytes) -> None:
     every = sorted(set[str]().union(*_spellings_by_secret.values()), key=len, reverse=True)
     without_base64 = [spelling for spelling in every if not _BASE64.search(spelling)]
     _spellings = _Spellings(tuple(every), tuple(without_base64))
+
+
+def traces_of(value: bytes, salt: bytes) -> list[Trace]:
+    """Returns the traces with which a later process can mask a secret."""
+    return [Trace.of(each, salt) for each in sorted(_spellings_of(value.decode(errors="backslashreplace")))]
+
+
+def remember_traces(traces: Iterable[Trace]) -> None:
+    """Makes later calls of `mask` in this process hide the secrets that were deleted before it started."""
+    global _traces
+    _traces = tuple(sorted({*_traces, *traces}, key=lambda trace: trace.length, reverse=True))
 
 
 def _spellings_of(secret: str) -> set[str]:
@@ -206,6 +248,16 @@ def mask(
     return Masked(text[:max_chars])
 
 
+def mask_spec_urls(text: str) -> str:
+    """Returns the text of a spec without the keys and passwords in its URLs. The result is still valid TOML."""
+
+    def mask_url(url: re.Match[str]) -> str:
+        is_address = url[1].lower() in ADDRESS_SCHEMES
+        return mask(Source.CHECK_URL if is_address else Source.LOGGED_EVENT, url[0])
+
+    return _QUOTED_URL.sub(mask_url, text)
+
+
 def mask_message(text: str) -> Masked:
     """Returns the masked message of a log record or an exception."""
     return mask(Source.MESSAGE, text)
@@ -227,6 +279,11 @@ def _hide_secrets(text: str, public_names: Collection[str]) -> str:
     spellings = _spellings.every
     if len(_spellings.without_base64) < len(spellings) and not _BASE64.search(text):
         spellings = _spellings.without_base64
+    if _traces:
+        found = (trace.find_in(text) for trace in _traces if trace.prefix in text)
+        deleted = [spelling for spelling in found if spelling is not None]
+        if deleted:
+            spellings = tuple(sorted([*spellings, *deleted], key=len, reverse=True))
     for spelling in spellings:
         if spelling in text and not any(spelling in name for name in public_names):
             text = text.replace(spelling, HIDDEN)
@@ -240,6 +297,7 @@ def _without_end(text: str) -> str:
     secret, anyone who controls the text could guess the secret one character at a time, by watching what is removed.
     """
     longest = len(_spellings.every[0]) if _spellings.every else 0
+    longest = max(longest, _traces[0].length if _traces else 0)
     return text[: max(0, len(text) - longest)] + "…"
 
 

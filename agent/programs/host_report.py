@@ -29,6 +29,7 @@ from agent.host.services.host_services import HostServices
 from agent.host.services.largest_processes import LargestProcesses
 from agent.host.services.service import FoundService, sort_services
 from agent.process.event_log import wall_ms
+from agent.process.masking import Source, mask
 from agent.process.tasks import Tasks
 from agent.programs.copies.last_copies import Copy, LastCopies
 from agent.programs.host_failures import HostFailures
@@ -293,7 +294,7 @@ class HostReporter:
             with log_and_ignore(logger, "reading a failed service's log", QuarterdeckError, TimeoutError):
                 async with asyncio.timeout(LOG_TIMEOUT_S), contextlib.aclosing(lines):
                     async for line in lines:
-                        text = str(line["line"])[:LINE_MAX_CHARS]
+                        text = mask(Source.QUOTED_LOG, line["line"], max_chars=LINE_MAX_CHARS)
                         log_lines.append({"at_ms": line["at_ms"], "source": name, "text": text})
         return log_lines
 

@@ -1,7 +1,8 @@
 """Replicates the values of secrets and contacts to every host that may store them.
 
 The admin chain lists the current values. A host that accepts a new value pushes it to a few peers before it responds.
-All other hosts, including any that join or return later, poll their peers until they have every value.
+All other hosts, including any that join or return later, poll their peers until they have every value that they may
+hold. The sender decides that from the receiver's admission (`agent.spec.secret_rights`).
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ import asyncio
 import contextlib
 import logging
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Iterable
 
 from agent.chain.admin.admin_state import AdminState
 from agent.context.node_context import NodeContext
@@ -24,6 +25,8 @@ from agent.core.api.copies import (
 )
 from agent.mesh.federation.fanout import Fanout
 from agent.secrets.secret_store import may_hold_secrets
+from agent.spec.secret_rights import permitted_secrets
+from agent.spec.spec_file import FleetSpec
 from discovery.backoff import Backoff
 from discovery.error_log import log_and_ignore
 from discovery.errors import Refused, RemoteError
@@ -52,20 +55,42 @@ class SecretSync:
         self._changed = context.topics.secrets_changed
         self._fanout = fanout
         self._may_get_secrets = may_get_secrets
+        self._state = AdminState()
+        self._spec: FleetSpec | None = None
+        self._without_right: set[str] = set()
+        """Ids of the members that were admitted without the right `secrets`."""
         self._wake = asyncio.Event()
         self._pause_s = RETRY_BACKOFF_S.initial
 
     def admin_changed(self, state: AdminState) -> None:
-        """Deletes the secrets and contact URLs that `state` no longer lists, and triggers a fetch of the new ones."""
+        """Deletes the values that `state` no longer lists or allows here, and triggers a fetch of the new ones."""
+        self._state = state
         secrets = state.secrets
         contacts = state.contacts
         if state.is_locked_out(self._own_id):
             # Without its contacts, this node also can't report the other hosts as down.
             secrets = {}
             contacts = {}
-        if self._store.reconcile(secrets, contacts):
+        without_right = {node for node, member in state.members.items() if not member.secrets}
+        have_rights_changed = without_right != self._without_right
+        self._without_right = without_right
+        if self._store.reconcile(secrets, contacts, self._withheld(secrets)) or have_rights_changed:
             self.members_changed()
             self._changed.publish()
+
+    def apply_spec(self, spec: FleetSpec) -> None:
+        """Handles a new spec, which decides what a host without the right `secrets` holds."""
+        self._spec = spec
+        self.admin_changed(self._state)
+
+    def _withheld(self, names: Collection[str]) -> frozenset[str]:
+        """Returns the names of the secrets that this node may not hold."""
+        state = self._state
+        membership = state.members.get(self._own_id)
+        # The spec is read after the state. Until then, a value that it allows must not be deleted.
+        if membership is None or (self._spec is None and state.spec is not None):
+            return frozenset()
+        return frozenset(names) - permitted_secrets(self._spec or FleetSpec(), names, membership)
 
     def members_changed(self) -> None:
         """Retries fetching missing values immediately, because a host that has them may have joined."""
@@ -86,7 +111,9 @@ class SecretSync:
             self._pause_s = RETRY_BACKOFF_S.next_delay(self._pause_s)
 
     async def _fetch(self) -> None:
-        for member in _sample(self._holders(), FETCH_FANOUT):
+        missing = self._store.missing_digests()
+        sources = [member for member in self._holders() if self._permitted(member, missing)]
+        for member in _sample(sources, FETCH_FANOUT):
             lacking = list(self._store.missing_digests())
             if not lacking:
                 return
@@ -108,7 +135,8 @@ class SecretSync:
         def request(member: Member) -> KeepSecretRequest:
             return {"envelope": self._store.envelope_for(digest, member.record.pub)}
 
-        eligible = [member for member in self._holders() if self._may_send_to(member)]
+        holders = (member for member in self._holders() if self._permitted(member, [digest]))
+        eligible = [member for member in holders if self._may_send_to(member)]
         others = _sample(eligible, PUSH_FANOUT)
         if not others:
             return True
@@ -116,9 +144,21 @@ class SecretSync:
         return bool(responses.received)
 
     def _holders(self) -> list[Member]:
-        """Returns the live peers that may store secrets."""
+        """Returns the live peers that store values. A peer's own settings can only exclude it."""
         members = self._fanout.live_members()
         return [member for member in members if may_hold_secrets(member.record.kind, member.record.max_role)]
+
+    def _permitted(self, member: Member, digests: Iterable[str]) -> set[str]:
+        """Returns those of the `digests` whose values a member's admission allows it to hold."""
+        state = self._state
+        membership = state.members.get(id_text(member.id))
+        if membership is None:
+            return set()
+        if membership.secrets:  # This includes values whose records this node lacks.
+            return set(digests)
+        names = permitted_secrets(self._spec or FleetSpec(), state.secrets, membership)
+        stored = [*(state.secrets[name] for name in names), *state.contacts.values()]
+        return {each.sha256 for each in stored}.intersection(digests)
 
     def _may_send_to(self, member: Member) -> bool:
         return self._may_get_secrets(member.id)
@@ -137,7 +177,8 @@ class SecretSync:
                 "request for secrets refused: the caller runs another version, and a host was removed"
             )
             raise Refused("old_build", secrets_withheld(caller.record.name))
-        envelopes = (self._store.envelope_for(digest, caller.record.pub) for digest in request["digests"])
+        digests = self._permitted(caller, request["digests"])
+        envelopes = (self._store.envelope_for(digest, caller.record.pub) for digest in digests)
         return {"envelopes": [envelope for envelope in envelopes if envelope is not None]}
 
     async def _handle_push(self, link: Link, request: KeepSecretRequest) -> Empty:

@@ -26,6 +26,7 @@ from agent.programs.assignments import Assignments
 from agent.programs.copies.user_chains import is_user_chain
 from agent.programs.node_chains import NodeChains
 from agent.rpc.forward import Forwarder
+from agent.rpc.spec_methods import spec_for
 from discovery.errors import QuarterdeckError
 from discovery.identity import id_text
 from discovery.links import Link
@@ -62,6 +63,11 @@ class ChainMethods:
 
         A spec may contain secrets, so its text is withheld from another mesh that has only the role `observe`.
         """
+        response = await self._read_spec(link, request)
+        content = response.get("content")
+        return {**response, "content": spec_for(link, content)} if isinstance(content, bytes) else response
+
+    async def _read_spec(self, link: Link, request: SpecRequest) -> SpecResponse:
         context = self._context
         chains = self._chains
         target_id = request.get("target")
@@ -99,6 +105,9 @@ class ChainMethods:
             "wall_ms": wall_ms(),
             "mesh": context.mesh,
             "name": context.name,
+            "without_secrets": [
+                node for node, member in chains.admin.state().members.items() if not member.secrets
+            ],
         }
 
     async def holders(self, link: Link, request: HoldersRequest) -> HoldersResponse:

@@ -25,6 +25,7 @@ from agent.host.services.service import FoundService
 from agent.host.services.systemd.journal_search import search_journal
 from agent.host.services.systemd.journalctl import JournalLine, journal_permission_message, may_read_journal
 from agent.process.event_log import wall_ms
+from agent.process.masking import mask_spec_urls
 from agent.programs.engine import Engine
 from agent.programs.node_chains import NodeChains
 from agent.rpc.audit_methods import REFUSALS_MAX
@@ -134,6 +135,8 @@ class HostSearch:
         for spec in admin.state().specs:
             await asyncio.sleep(0)
             text = (admin.spec_bytes(spec) or b"").decode("utf-8", "replace")
+            if hits.redacted:
+                text = mask_spec_urls(text)
             lines = [line.strip() for line in text.splitlines() if hits.query.matches(None, line)]
             summary = f"applied by {spec.by}"
             if lines:

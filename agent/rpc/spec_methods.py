@@ -14,7 +14,10 @@ from agent.context.node_context import NodeContext
 from agent.core.api.specs import ReadsSpecResponse, SpecContent, SpecTextRequest
 from agent.core.lists.listing import Listing, Query
 from agent.core.lists.specs import ListedSpec
+from agent.core.ops.message import role_suffices
+from agent.core.rights import OPERATE, quote_role
 from agent.process.event_log import wall_ms
+from agent.process.masking import mask_spec_urls
 from agent.programs.node_chains import NodeChains
 from agent.spec.parser import read_spec
 from agent.spec.spec_file import FleetSpec
@@ -73,7 +76,7 @@ class SpecMethods:
             raise Refused(
                 "not_held", f"{op_id}: {self._context.name} has no copy of this spec; ask another node"
             )
-        return {"content": content}
+        return {"content": spec_for(link, content)}
 
     async def _summarize_changes(self, specs: Sequence[Spec]) -> dict[str, str]:
         """Returns a summary of each spec's changes by op id.
@@ -102,6 +105,13 @@ class SpecMethods:
             if key in self._summaries:
                 summaries[spec.op_id] = self._summaries[key]
         return summaries
+
+
+def spec_for(link: Link, content: bytes) -> bytes:
+    """Returns a spec file as the caller may read it. An observer doesn't get the keys in its URLs."""
+    if role_suffices(quote_role(link.login), OPERATE):
+        return content
+    return mask_spec_urls(content.decode("utf-8", "replace")).encode()
 
 
 async def reads_spec(link: Link, request: SpecContent) -> ReadsSpecResponse:

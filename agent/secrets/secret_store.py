@@ -12,6 +12,7 @@ from agent.core.ops.secret_args import CONTACTS_MAX, SECRETS_MAX
 from agent.process.masking import remember_secret
 from agent.process.system.disk_threads import write_in_order, write_later
 from agent.process.system.small_files import write_file
+from agent.secrets.deleted_secrets import DeletedSecrets
 from agent.secrets.envelope import ENVELOPE_MAX_BYTES, digest_of, readdress, unseal
 from discovery.error_log import log_and_ignore
 from discovery.errors import Refused, RemoteError
@@ -55,17 +56,33 @@ class SecretStore:
         """The expiry time of each value that no record refers to yet, by digest."""
         self._is_dirty = True
         self._loaded = False
+        self._withheld = frozenset[str]()
+        self._withheld_digests: set[str] = set()
+        self._deleted = DeletedSecrets(folder.with_name("deleted_secrets"))
+        self._deleted.load()
 
-    def reconcile(self, secrets: Mapping[str, Secret], contacts: Mapping[str, Contact]) -> bool:
-        """Sets the mesh's current secrets and contacts, and deletes obsolete values. Returns True if either has
-        changed.
+    def reconcile(
+        self,
+        secrets: Mapping[str, Secret],
+        contacts: Mapping[str, Contact],
+        withheld: frozenset[str] = frozenset(),
+    ) -> bool:
+        """Sets the mesh's current secrets and contacts, and deletes obsolete values. Returns True if anything changed.
+
+        `withheld` has the names of the secrets that this node may not hold.
         """
         self.load()
-        changed = (secrets, contacts) != (self.secrets, self.contacts)
+        before = self._envelopes.copy()
+        changed = (secrets, contacts, withheld) != (self.secrets, self.contacts, self._withheld)
         if changed:
             self.secrets = secrets
             self.contacts = contacts
+            self._withheld = withheld
+            self._withheld_digests = {secrets[name].sha256 for name in withheld}
             self._current_digests = {each.sha256 for each in (*secrets.values(), *contacts.values())}
+            self._current_digests -= self._withheld_digests
+        for digest in self._withheld_digests:
+            self._pending_until_s.pop(digest, None)
         self._pending_until_s = {
             digest: until
             for digest, until in self._pending_until_s.items()
@@ -81,6 +98,9 @@ class SecretStore:
             self._unreadable.discard(digest)
             self._is_dirty = True
         self._save_later()  # after an error the next call tries again
+        # Even the trace of a withheld secret would allow guesses.
+        for digest in before.keys() - self._envelopes.keys() - self._withheld_digests:
+            self._deleted.add(unseal(before[digest], self._identity))
         return changed
 
     def put(self, envelope: bytes) -> None:
@@ -91,9 +111,13 @@ class SecretStore:
         if not self.holder:
             logger.debug("refusing a value: this node may not hold secrets")
             raise Refused("max_role", "this node doesn't receive secrets or contacts")
+        digest = digest_of(envelope)
+        if digest in self._withheld_digests:
+            raise Refused(
+                "no_secrets", "this node was admitted with --no-secrets, and doesn't need that secret"
+            )
         self.load()
         remember_secret(unseal(envelope, self._identity))
-        digest = digest_of(envelope)
         if digest not in self._current_digests:
             if len(self._pending_until_s) >= PENDING_MAX:
                 logger.debug("refusing a value: %s others are waiting for their records", PENDING_MAX)
@@ -129,6 +153,8 @@ class SecretStore:
         """Returns why this node has no value for the secret of that name; empty if it has one."""
         if name not in self.secrets:
             return f"secret {name} is missing; set it with `qd secrets set {name}`"
+        if name in self._withheld:
+            return f"this host was admitted with --no-secrets, and may not hold secret {name}; name the host in `on`"
         if not self.has(self.secrets[name]):
             return f"secret {name} is missing on this host; no host that has it has responded yet"
         return ""

@@ -8,7 +8,14 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from functools import partial
 
 from agent.core.ops.check_kinds import CHECK_KINDS, HTTP_KEYS
-from agent.core.ops.endpoint import Endpoint, check_header_name, is_header_value, parse_check_url
+from agent.core.ops.endpoint import (
+    PARAMETER_MARK,
+    Endpoint,
+    check_header_name,
+    is_header_value,
+    is_parameter_name,
+    parse_check_url,
+)
 from agent.core.quantities import duration_ms, duration_text
 from agent.spec.schedule import check_schedule, check_timezone
 from agent.spec.selector import read_selector
@@ -117,7 +124,7 @@ def _url_rules(check: CheckSpec, url: str) -> Iterator[tuple[str, Callable[[], o
             yield key, partial(_reject_key, f"doesn't apply to {endpoint.scheme}://")
     yield "contains", partial(_check_contains, endpoint, check.contains)
     yield "tls_name", partial(_check_tls_name, check.tls_name)
-    yield "secrets", partial(_check_header_names, check.secrets)
+    yield "secrets", partial(_check_secrets, check.secrets)
     yield "headers", partial(_check_headers, check)
     yield "body", partial(_check_body, check.body or "")
     if check.method == "HEAD":
@@ -230,6 +237,13 @@ def _check_headers(check: CheckSpec) -> None:
             raise ValueError(f"{name} is also in `secrets`; keep one of them")
         if not is_header_value(value.encode()) or len(value.encode()) > HEADER_MAX_BYTES:
             raise ValueError(f"{name} can't be sent; use one line of at most {HEADER_MAX_BYTES} bytes")
+
+
+def _check_secrets(names: Collection[str]) -> None:
+    for name in names:
+        if name.startswith(PARAMETER_MARK) and not is_parameter_name(name[1:]):
+            raise ValueError(f'{name[:40]!a} is not a valid query parameter; use one such as "?apikey"')
+    _check_header_names([name for name in names if not name.startswith(PARAMETER_MARK)])
 
 
 def _check_header_names(names: Collection[str], allowed: str = "") -> None:

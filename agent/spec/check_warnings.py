@@ -44,7 +44,7 @@ def _url_warnings(check: CheckSpec, hosts: list[str]) -> Iterator[str]:
         yield f"{host} is a different machine on each probing host; select one host, as in {example}"
     # Masking changes the URL only if a part of it looks like a secret.
     if check.url and mask(Source.CHECK_URL, check.url) != check.url:
-        yield "its URL seems to contain a key, which every role can read in the spec; send it as a header with `secrets`"
+        yield "its URL seems to contain a key, which every host can read in the spec; move it to `secrets`"
     if check.body and check.method is None:
         yield 'its `body` is sent with GET; add method = "POST", or method = "GET" if you mean that'
     if check.secrets and not endpoint.uses_tls:

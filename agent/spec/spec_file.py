@@ -300,7 +300,8 @@ class CheckSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     """Number of hosts that probe. Default: 3."""
     secrets: Annotated[dict[str, SecretName], Meta(max_length=16)] = {}
     """Maps a header to the name of a [secret](programs.md#secrets), as in `{ Authorization = "shop-token" }`. The probe
-    sends the secret's value, except if a redirect leads to another origin."""
+    sends the secret's value, except if a redirect leads to another origin. A key such as `"?apikey"` appends the value
+    to the URL as that query parameter."""
     verify: bool = True
     """`false` accepts any certificate, and old versions of TLS."""
     tls_name: Annotated[str, Meta(min_length=1, max_length=253)] | None = None

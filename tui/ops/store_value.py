@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 
+from agent.chain.admin.access_set import AccessSet
 from agent.core.lists.nodes import ListedNode
 from agent.core.ops.secret_args import UNREACHED
 from agent.secrets.envelope import digest_of, seal
 from agent.secrets.secret_store import may_hold_secrets
+from agent.spec.secret_rights import lacks_secrets
 from discovery.errors import QuarterdeckError, Refused, RemoteError
 from discovery.identity import id_text, node_id
 from discovery.versions import runs_this_version
@@ -21,15 +24,35 @@ logger = logging.getLogger(__name__)
 HOSTS_TRIED = 3
 
 
-async def secret_holders(client: Client) -> list[Target]:
-    """Returns the running nodes that may store secrets, with the connected node first and workstations last.
+def admitted_holders(access: AccessSet | None, agent: str, verb: str) -> Callable[[str], bool]:
+    """Returns a test of whether a node id may receive the value of the op `verb`, according to the signed admissions.
+
+    Nobody has signed for a member that an upgraded mesh inherited. Only an `agent` that may hold all secrets itself is
+    believed when it names such a node.
+    """
+    if access is None:  # The console over ssh has no access set, and runs on the agent's own host.
+        return lambda node: True
+    state = access.state
+    trusts_agent = not lacks_secrets(state.members, int(agent, 16))
+
+    def may_receive(node: str) -> bool:
+        member = state.members.get(node)
+        if member is None:
+            return trusts_agent and node not in state.removed
+        return member.secrets or verb == "add_contact"
+
+    return may_receive
+
+
+async def secret_holders(client: Client, may_receive: Callable[[str], bool]) -> list[Target]:
+    """Returns the running nodes that may store a value, with the connected node first and workstations last.
 
     Raises Refused `max_role` if there are none.
     """
 
     def can_store(row: ListedNode) -> bool:
         running = row.state not in ("dead", "leaving", "updating") and not row.away
-        return running and may_hold_secrets(row.kind, row.max_role or "admin")
+        return running and may_receive(row.id) and may_hold_secrets(row.kind, row.max_role or "admin")
 
     def rank(row: ListedNode) -> tuple[object, ...]:
         return (
@@ -43,8 +66,8 @@ async def secret_holders(client: Client) -> list[Target]:
     rows = sorted(filter(can_store, await client.nodes(client.mesh)), key=rank)
     if rows:
         return [target_of(row, client) for row in rows]
-    reason = "no running host may hold contacts and secrets"
-    raise Refused("max_role", f'mesh {client.mesh}: {reason}; this requires one with max_role = "admin"')
+    needed = 'this requires one with max_role = "admin" and, for a secret, without --no-secrets'
+    raise Refused("max_role", f"mesh {client.mesh}: no running host may hold contacts and secrets; {needed}")
 
 
 async def store_value(
@@ -56,9 +79,9 @@ async def store_value(
     it. Raises Refused `unverified` if the connected agent, which names those hosts, may be an impostor.
     Calls `warn` if that agent couldn't be verified.
     """
-    await client.verify_agent(warn)
+    may_receive = admitted_holders(await client.verify_agent(warn), client.id, verb)
     results = []
-    for target in (await secret_holders(client))[:HOSTS_TRIED]:
+    for target in (await secret_holders(client, may_receive))[:HOSTS_TRIED]:
         try:
             envelope = seal(value, await _fetch_public_key(target))
         except QuarterdeckError as error:
@@ -68,7 +91,7 @@ async def store_value(
             result = await OpSender(client, signer).attempt(
                 verb, target.id, args, timeout_s, content=envelope
             )
-        if result["result"] != "unreachable" and result["code"] != UNREACHED:
+        if result["result"] != "unreachable" and result["code"] not in (UNREACHED, "no_secrets"):
             return target.named_in(result)
         logger.debug("%s failed on %s: %s (%s)", verb, target.name, result["result"], result["code"])
         results.append(target.named_in(result))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import ipaddress
 import re
-from collections.abc import Container
+from collections.abc import Container, Iterable
 from urllib.parse import SplitResult, quote, urljoin, urlsplit
 
 import msgspec
@@ -21,6 +21,8 @@ CHECK_FORMS = f"write {', '.join(_URL_FORMS[:-1])} or {_URL_FORMS[-1]}"
 PATH_SAFE = "/%:@!$&'()*+,;=~"
 OWN_HEADERS = ("host", "connection", "content-length", "transfer-encoding", "upgrade", "expect")
 """Headers that control the HTTP transfer. The probe sets them, so a check may not."""
+PARAMETER_MARK = "?"
+"""Prefix of a key in a check's `secrets` that names a query parameter instead of a header."""
 _HOST_NAME = r"(?:[a-z0-9_][a-z0-9_-]{0,62}\.)*[a-z0-9_][a-z0-9_-]{0,62}\.?"
 
 
@@ -98,6 +100,21 @@ def redirect_target(source: Endpoint, location: bytes) -> Endpoint | None:
         return _parse(url, ("http", "https"), "", 4 * TEXT_MAX)
     except (ValueError, LocalError):
         return None
+
+
+def is_parameter_name(name: str) -> bool:
+    return re.fullmatch(r"[-\w.~%\[\]]{1,100}", name, re.ASCII) is not None
+
+
+def with_parameters(endpoint: Endpoint, secrets: Iterable[tuple[str, bytes]]) -> Endpoint:
+    """Returns the endpoint with those of a check's secrets appended to its query that are query parameters."""
+    path = endpoint.path
+    for name, value in secrets:
+        if name.startswith(PARAMETER_MARK):
+            # The value is sent as it would be written in the URL, so `%` and `+` keep their meaning.
+            text = quote(value, safe=PATH_SAFE.replace("&", ""))
+            path += f"{'&' if '?' in path else '?'}{name[1:]}={text}"
+    return msgspec.structs.replace(endpoint, path=path)
 
 
 def check_header_name(name: str) -> None:

@@ -7,8 +7,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import shutil
 from collections import Counter
 from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -19,9 +21,9 @@ from agent.core.ops.message import role_suffices
 from agent.core.rights import OPERATE
 from agent.core.tickets import requester
 from agent.mesh.network.router import Router
-from agent.process.system.disk_threads import refuse_if_stalled, write_in_order
+from agent.process.system.disk_threads import refuse_if_stalled, write_in_order, write_later
 from agent.programs.copies.copy_files import CopyFiles
-from agent.programs.copies.member_fitness import backup_candidates
+from agent.programs.copies.member_fitness import LacksSecrets, backup_candidates, require_backup_right
 from discovery.errors import QuarterdeckError, RemoteError
 from discovery.links import Handler, Link
 from discovery.member import Member
@@ -61,7 +63,17 @@ class Copy(NamedTuple):
 class LastCopies:
     """Sends this node's backups, stores the backups of other nodes, and retrieves the backups of dead nodes."""
 
-    def __init__(self, folder: Path, node_id: int, swim: Swim, router: Router, excerpt: Excerpt) -> None:
+    def __init__(
+        self,
+        folder: Path,
+        node_id: int,
+        swim: Swim,
+        router: Router,
+        excerpt: Excerpt,
+        lacks_secrets: LacksSecrets,
+    ) -> None:
+        self._folder = folder
+        self._lacks_secrets = lacks_secrets
         self._excerpt = excerpt
         self._files = CopyFiles(folder)
         self._node_id = node_id
@@ -76,7 +88,7 @@ class LastCopies:
         They are chosen among the nodes that replicate this node's journal, because connections to them are already
         open.
         """
-        candidates = backup_candidates(self._swim.members)
+        candidates = backup_candidates(self._swim.members, self._lacks_secrets)
         holders = self._placement.holders(node_chain(self._node_id), {self._node_id, *candidates})
         own_host = self._swim.local.record.host
         members = [candidates[node] for node in holders]
@@ -104,6 +116,11 @@ class LastCopies:
         """Deletes expired backups, which would otherwise be cleaned up only when a new one arrives. May raise OSError."""
         await write_in_order(self._files.delete_old)
 
+    def rights_changed(self) -> None:
+        """Deletes the backups of other nodes if this node may no longer keep them."""
+        if self._lacks_secrets(self._node_id):
+            write_later(self._folder, partial(shutil.rmtree, self._folder, ignore_errors=True))
+
     def find_local(self, node: int, part: str) -> Copy | None:
         """Returns a part of another node's backup from the local disk, or None if it isn't stored here."""
         stored = self._files.read(node, part)
@@ -117,7 +134,7 @@ class LastCopies:
 
         The likeliest holders are queried first, up to FIND_NODES_MAX nodes.
         """
-        live = backup_candidates(self._swim.members)
+        live = backup_candidates(self._swim.members, self._lacks_secrets)
         likely = rendezvous.holders(node_chain(node), live, FIND_NODES_MAX)
         members = [live[other] for other in likely]
         local_copy = self.find_local(node, part)
@@ -153,6 +170,7 @@ class LastCopies:
         node = link.login.node
         if node is None:
             raise RemoteError("only members may store copies")
+        require_backup_right(self._swim, self._lacks_secrets)
         refuse_if_stalled()
         for name, data, append in request["parts"]:
             await write_in_order(self._files.write, node, name, data, append=append)

@@ -8,6 +8,7 @@ from agent.core.maintenance_state import MaintenanceState
 from agent.programs.copies.holder_score import HolderCandidate
 from agent.programs.reconciler.inputs import PeerState
 from agent.programs.reconciler.maintenance import DRAINING
+from discovery.errors import Refused
 from discovery.identity import id_text
 from discovery.lifecycle import State
 from discovery.member import Member
@@ -16,6 +17,9 @@ from discovery.swim import Swim
 ZONE_TAG = "zone"
 CONSOLE = "console"
 """Node kind that takes no replicas, because it ends when its window is closed."""
+
+LacksSecrets = Callable[[int], bool]
+"""Returns True if the node with this id was admitted without the right `secrets`."""
 
 _MAINTENANCE = {state.value: state for state in MaintenanceState}
 _DRAINING_STATES = frozenset(state.value for state in DRAINING)
@@ -38,9 +42,19 @@ def is_draining(member: Member) -> bool:
     return member.state is State.DRAINING or member.record.maintenance in _DRAINING_STATES
 
 
-def backup_candidates(members: Mapping[int, Member]) -> dict[int, Member]:
-    """Returns the live hosts by id. Only they store backups of other nodes' state, logs and snapshots."""
+def live_hosts(members: Mapping[int, Member]) -> dict[int, Member]:
     return {node: member for node, member in members.items() if member.present and member.record.is_host}
+
+
+def backup_candidates(members: Mapping[int, Member], lacks_secrets: LacksSecrets) -> dict[int, Member]:
+    """Returns the live hosts that may store backups of other nodes' state, logs and snapshots, by id."""
+    return {node: member for node, member in live_hosts(members).items() if not lacks_secrets(node)}
+
+
+def require_backup_right(swim: Swim, lacks_secrets: LacksSecrets) -> None:
+    """Raises Refused `no_secrets` unless this node may store backups of other nodes."""
+    if lacks_secrets(swim.local.id):
+        raise Refused("no_secrets", "was admitted with --no-secrets, and keeps no copies for other hosts")
 
 
 class NonHosts:

@@ -24,10 +24,18 @@ from agent.process.system.disk_threads import refuse_if_stalled, run_on_disk, wr
 from agent.process.tasks import PEER_ERRORS, Tasks
 from agent.programs.copies.disk_errors import disk_refusal
 from agent.programs.copies.local_snapshots import LocalSnapshots
-from agent.programs.copies.member_fitness import backup_candidates
+from agent.programs.copies.member_fitness import (
+    LacksSecrets,
+    backup_candidates,
+    live_hosts,
+    require_backup_right,
+)
 from agent.programs.copies.snapshot_files import SnapshotFiles
 from agent.programs.copies.snapshot_version import SnapshotReport, SnapshotVersion
 from agent.programs.supervisor.former_daemons import DAEMON_NAME
+from agent.spec.placement import Candidate
+from agent.spec.secret_rights import may_use_secrets
+from agent.spec.selector import read_selector
 from agent.spec.spec_file import FleetSpec
 from discovery.bounded_dict import BoundedDict
 from discovery.errors import QuarterdeckError, Refused, RemoteError
@@ -50,7 +58,16 @@ CHUNK_BYTES = 256 * 1024
 class SnapshotCopies:
     """Sends the snapshots of this node's daemons to other nodes, and stores the snapshots that they send."""
 
-    def __init__(self, own: LocalSnapshots, files: SnapshotFiles, swim: Swim, router: Router) -> None:
+    def __init__(
+        self,
+        own: LocalSnapshots,
+        files: SnapshotFiles,
+        swim: Swim,
+        router: Router,
+        lacks_secrets: LacksSecrets,
+    ) -> None:
+        self._lacks_secrets = lacks_secrets
+        self._spec = FleetSpec()
         self._local = own
         self._files = files
         self._swim = swim
@@ -72,7 +89,13 @@ class SnapshotCopies:
     def apply_spec(self, spec: FleetSpec) -> None:
         """Updates the set of daemons with replicated snapshots from a new spec, and deletes obsolete copies."""
         self._local.moving = frozenset(daemon.name for daemon in spec.daemon if daemon.moves_snapshot)
+        self._spec = spec
         self.delete_old(spec)
+
+    def rights_changed(self) -> None:
+        """Deletes the snapshots of other nodes' daemons if this node may no longer keep them."""
+        if self._lacks_secrets(self._swim.local.id):
+            write_later((self._files, "all"), self._files.delete_all)
 
     def delete_old(self, spec: FleetSpec) -> None:
         """Schedules the deletion of the snapshot copies that the spec no longer needs."""
@@ -84,14 +107,14 @@ class SnapshotCopies:
 
     def may_exist(self, name: str) -> bool:
         """Returns True if a copy of the daemon's snapshot is stored here, or any other host is live and could have one."""
-        return bool(backup_candidates(self._swim.members)) or self._files.version(name) is not None
+        return bool(live_hosts(self._swim.members)) or self._files.version(name) is not None
 
     async def collect_reports(self, name: str) -> tuple[list[SnapshotReport], list[int]]:
         """Queries a daemon's backup nodes, and the nodes that started it, for their newest snapshot versions.
 
         Returns (reports, ids of the nodes that didn't respond). The reports include any copy on this node.
         """
-        members = backup_candidates(self._swim.members)
+        members = live_hosts(self._swim.members)
         reports = []
         unresponsive = []
         stored = self._files.version(name)
@@ -100,7 +123,9 @@ class SnapshotCopies:
             reports.append(SnapshotReport(self._swim.local.id, version, age_ms=age_ms))
 
         queried = set[int]()
-        batch = set(self._holders(name, members))
+        keepers = backup_candidates(members, self._lacks_secrets)
+        # A host that keeps no copies may still run the daemon, and have the only snapshot.
+        batch = {*self._holders(name, keepers), *self._holders(name, members.keys() - keepers.keys())}
         while batch:
             queried |= batch
             responses = await asyncio.gather(*(self._request_report(members[node], name) for node in batch))
@@ -182,7 +207,7 @@ class SnapshotCopies:
         running = self._local.moving.intersection(running)
         if not running:
             return
-        members = backup_candidates(self._swim.members)
+        members = backup_candidates(self._swim.members, self._lacks_secrets)
         candidates = {node: member.record.incarnation for node, member in members.items()}
         have_hosts_changed = candidates != self._last_candidates
         self._last_candidates = candidates
@@ -207,7 +232,7 @@ class SnapshotCopies:
 
     async def _offer(self, name: str, version: SnapshotVersion) -> None:
         """Offers a snapshot to the candidates in order, until BACKUP_NODES of them have stored it."""
-        members = backup_candidates(self._swim.members)
+        members = backup_candidates(self._swim.members, self._lacks_secrets)
         own_host = self._swim.local.record.host
         remaining = sorted(
             self._holders(name, members), key=lambda node: members[node].record.host == own_host
@@ -279,6 +304,20 @@ class SnapshotCopies:
             return backup
         return own, 0 if own is None else self._local.age_ms(name)
 
+    def _may_read(self, node: int, name: str) -> bool:
+        """Returns True if a node keeps copies, or if the daemon may move there."""
+        if not self._lacks_secrets(node):
+            return True
+        member = self._swim.members.get(node)
+        daemon = next((daemon for daemon in self._spec.daemon if daemon.name == name), None)
+        if member is None or daemon is None or member.record.runs_no_programs:
+            return False
+        record = member.record
+        host = Candidate(
+            node, record.name, record.kind, record.tags, workstation=record.workstation, lacks_secrets=True
+        )
+        return read_selector(daemon.on).matches(host) and may_use_secrets(daemon, host)
+
     async def _serve_newest(self, link: Link, request: SnapshotRequest) -> NewestSnapshotResponse:
         """Responds with the version and age of the newest local snapshot, and whether the daemon is running here."""
         name = _daemon_of(request)
@@ -289,6 +328,7 @@ class SnapshotCopies:
     async def _serve_offer(self, link: Link, request: OfferSnapshotRequest) -> OfferSnapshotResponse:
         """Fetches an offered snapshot if it is newer than the local one, and responds with the newest version."""
         name = _daemon_of(request)
+        require_backup_right(self._swim, self._lacks_secrets)
         offered = SnapshotVersion.decode(request["version"])
         newest, _ = self._newest(name)
         if newest is None or newest < offered:
@@ -307,6 +347,10 @@ class SnapshotCopies:
     async def _serve_snapshot(self, link: Link, request: SnapshotRequest) -> AsyncGenerator[object, None]:
         """Yields the version of the newest snapshot here, then its data."""
         name = _daemon_of(request)
+        if not self._may_read(link.login.node or 0, name):
+            raise Refused(
+                "no_secrets", "a host admitted with --no-secrets gets only the snapshots that it can use"
+            )
         own = self._local.version(name)
         backup = self._files.version(name)
         if own is not None and (backup is None or backup[0] <= own):

@@ -105,6 +105,10 @@ class SnapshotFiles:
             elif path.name in staying or time.time() - path.stat().st_mtime > RETENTION_S:
                 path.unlink(missing_ok=True)
 
+    def delete_all(self) -> None:
+        for path in self._folder.glob("*"):
+            path.unlink(missing_ok=True)
+
     @staticmethod
     def _parse(header: bytes) -> tuple[SnapshotVersion, int] | None:
         if len(header) != _HEADER.size or header[0] != _FORMAT:

@@ -15,6 +15,7 @@ from agent.programs.handlers.op_handlers import Handler
 from agent.programs.node_chains import NodeChains
 from agent.programs.secret_sync import SecretSync
 from agent.secrets.envelope import digest_of, unseal
+from agent.spec.secret_rights import lacks_secrets
 from discovery.errors import Refused, RemoteError
 from discovery.versions import secrets_withheld
 
@@ -51,6 +52,10 @@ class SecretHandlers:
                 "max_role", f"{self._context.name} doesn't receive secrets or contacts; use another host"
             )
         state = self._chains.admin.state()
+        if isinstance(op.args, SetSecret) and lacks_secrets(state.members, self._context.id):
+            raise Refused(
+                "no_secrets", f"{self._context.name} was admitted with --no-secrets; use another host"
+            )
         # Check the limits now, before a test notification is sent to the contact.
         reason = limit_problem(op.args, state.secrets, state.contacts)
         if reason:

@@ -5,21 +5,26 @@ from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
+from msgspec.structs import replace
 
-from agent.chain.admin.admin_state import AdminState, LockOut
+from agent.chain.admin.admin_state import AdminState, Spec
+from agent.chain.admin.membership import Membership
 from agent.chain.admin.secrets import Secret
 from agent.programs.secret_sync import RETRY_BACKOFF_S, SecretSync
 from agent.secrets.envelope import digest_of, seal
 from agent.secrets.secret_store import SecretStore
+from agent.spec.spec_file import DaemonSpec, FleetSpec
 from discovery.identity import id_text
-from discovery.versions import LEVEL
 from tests.agent.chain.chain_records import NODES
 from tests.refusals import refusal_code
 
 ENVELOPE = seal(b"hunter2", NODES[0].pub)
 SECRET = Secret(digest_of(ENVELOPE), "ops1", 1, ())
-STATE = AdminState(secrets={"db": SECRET})
-LOCK_OUT = LockOut("op", frozenset(), generation=2)
+MEMBERS = {
+    id_text(node.id): Membership(node.pub, f"n{at}", secrets=True) for at, node in enumerate(NODES[:2])
+}
+STATE = AdminState(secrets={"db": SECRET}, members=MEMBERS)
+RENTED = {**MEMBERS, id_text(NODES[1].id): Membership(NODES[1].pub, "n1", secrets=False)}
 
 
 class Host:
@@ -27,15 +32,16 @@ class Host:
 
     def __init__(self, folder, identity):
         self.id = identity.id
-        self.record = Mock(kind="compute", max_role="admin", level=LEVEL, is_host=True, pub=identity.pub)
+        self.record = Mock(kind="compute", max_role="admin", is_host=True, pub=identity.pub)
         self.record.name = "web"
         self.link = SimpleNamespace(login=SimpleNamespace(node=self.id))
         self.store = SecretStore(folder, identity, holder=True)
         self.peers = []
+        self.outdated = set()
         self.is_reachable = True
         context = Mock(id=self.id, folder=SimpleNamespace(secrets=self.store))
         self.announce = context.topics.secrets_changed.publish
-        self.sync = SecretSync(context, self)
+        self.sync = SecretSync(context, self, lambda node: node not in self.outdated)
 
     def live_members(self):
         return self.peers
@@ -72,20 +78,50 @@ def test_console_or_limited_host_gets_no_value_asked_or_unasked(hosts, limit):
     )
 
 
-@pytest.mark.parametrize(
-    ("lock_out", "level", "code"),
-    [(None, LEVEL - 1, None), (LOCK_OUT, LEVEL, None), (LOCK_OUT, LEVEL - 1, "old_build")],
-)
-def test_host_of_another_version_gets_no_value_after_a_removal(hosts, lock_out, level, code):
+def test_host_that_lacks_a_removal_gets_no_value(hosts):
     holder, other = hosts
-    other.record.level = level
-    holder.sync.admin_changed(AdminState(secrets=STATE.secrets, lock_out=lock_out))
+    holder.outdated.add(other.id)
     asyncio.run(holder.sync.spread(SECRET.sha256))
-    assert other.store.has(SECRET) == (code is None)
-    assert holder.sync.excluded_hosts() == (["web"] if code else [])
-    assert (
-        refusal_code(holder.sync.methods()["secret_values"], other.link, {"digests": [SECRET.sha256]}) == code
+    assert not other.store.has(SECRET)
+    assert holder.sync.excluded_hosts() == ["web"]
+    fetch = holder.sync.methods()["secret_values"]
+    assert refusal_code(fetch, other.link, {"digests": [SECRET.sha256]}) == "old_build"
+
+
+def naming(host):
+    return FleetSpec(
+        daemon=[DaemonSpec(name="shop", command=["true"], on=f"node={host}", secrets={"DB": "db"})]
     )
+
+
+@pytest.mark.parametrize(
+    ("state", "named", "is_sent"),
+    [
+        (replace(STATE, members=RENTED), "n1", True),
+        (replace(STATE, members=RENTED), "web", False),  # the name that the host claims in its record
+        (AdminState(contacts={"phone": SECRET}, members=RENTED), "n0", True),
+        (replace(STATE, members={}), "n1", False),
+    ],
+)
+def test_sender_gives_a_host_only_what_its_admission_allows(hosts, state, named, is_sent):
+    holder, other = hosts
+    holder.sync.admin_changed(state)
+    holder.sync.apply_spec(naming(named))
+    asyncio.run(holder.sync.spread(SECRET.sha256))
+    response = asyncio.run(holder.sync.methods()["secret_values"](other.link, {"digests": [SECRET.sha256]}))
+    assert other.store.has(SECRET) == bool(response["envelopes"]) == is_sent
+
+
+def test_host_deletes_a_secret_only_once_it_knows_that_the_spec_does_not_name_it(hosts, tmp_path):
+    holder, other = hosts
+    asyncio.run(holder.sync.spread(SECRET.sha256))
+    other.sync.admin_changed(replace(STATE, members=RENTED, spec=Mock(Spec)))
+    other.sync.apply_spec(naming("n1"))
+    assert other.store.has(SECRET)
+    other.sync.apply_spec(naming("n0"))
+    assert not other.store.missing_digests() and not list((tmp_path / "other").iterdir())
+    assert not (tmp_path / "deleted_secrets").exists()
+    assert refusal_code(holder.sync.spread, SECRET.sha256) == "no_secrets"
 
 
 def test_caller_that_is_no_live_member_gets_no_value(hosts):
@@ -130,6 +166,6 @@ def test_lacking_value_is_requested_until_its_holder_is_back(hosts):
 
 def test_locked_out_host_deletes_its_secrets_and_contacts(hosts, tmp_path):
     holder, _ = hosts
-    stolen = frozenset({id_text(holder.id)})
-    holder.sync.admin_changed(AdminState(secrets={"db": SECRET}, contacts={"phone": SECRET}, stolen=stolen))
+    removed = {id_text(holder.id)}
+    holder.sync.admin_changed(AdminState(secrets={"db": SECRET}, contacts={"phone": SECRET}, removed=removed))
     assert list((tmp_path / "holder").iterdir()) == []

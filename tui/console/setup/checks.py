@@ -18,7 +18,7 @@ from tui.console.messages import ClearStatus, OpenDialog
 from tui.console.setup.flow import SetupFlow
 from tui.console.spec_editor import TIMEOUT_S
 from tui.model.spec.check_entries import Entry
-from tui.model.spec.spec_edits import AddChecks, RemoveCheck, SetCheckEnabled, parse_check
+from tui.model.spec.spec_edits import AddChecks, RemoveCheck, SetCheckEnabled, parse_check, split_url_keys
 from tui.model.spec.suggested_checks import suggested_entries
 from tui.ops.apply_spec import read_current
 
@@ -48,6 +48,8 @@ def add(flow: SetupFlow, typed: Mapping[str, str] = {}, error: str = "") -> None
     def validate(key: str, text: str) -> None:
         if not text and key in ("name", "url"):
             raise ValueError("required")
+        if key == "url" and split_url_keys(text)[1]:
+            raise ValueError("contains a key; use `qd checks add`, which stores the key as a secret")
         # Only the fields up to this one count, so that an error appears at the field that causes it.
         values = {"url": EXAMPLE_URL}
         for field in CHECK_FIELDS:

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
 from typing import Protocol
 
+from agent.core.ops.endpoint import PARAMETER_MARK, is_parameter_name
+from agent.process.masking import Source, mask
 from agent.spec.parser import read_spec
 from agent.spec.spec_file import CheckSpec, FleetSpec
 from discovery.errors import LocalError
 from discovery.text import clean
-from tui.model.spec.check_entries import Entry, entry_text
+from tui.model.spec.check_entries import Entry, UniqueNames, entry_text
 from tui.model.spec.spec_document import SpecDocument
 
 
@@ -35,12 +37,46 @@ def edited_text(text: str, spec: FleetSpec, edit: SpecEdit) -> str:
     return text if after == before else after
 
 
+KEY_MIN_CHARS = 8
+"""A shorter value, as in `?key=status`, is probably a word. As a secret, it would be masked in every log."""
+
+
 def parse_check(entry: Entry) -> CheckSpec:
     """Validates a new check. The error has no line number, because the user wrote no file."""
     try:
         return read_spec(entry_text(entry)).check[0]
     except LocalError as error:
         raise LocalError(re.sub(r"^line \d+: ", "", str(error))) from error
+
+
+def split_url_keys(url: str) -> tuple[str, dict[str, str]]:
+    """Returns a URL without the query parameters that hold a key, and the values of those parameters by name."""
+    address, mark, query = url.partition("#")[0].partition("?")
+    keys: dict[str, str] = {}
+    others = []
+    for parameter in query.split("&"):
+        name, _, value = parameter.partition("=")
+        is_key = mask(Source.CHECK_URL, f"?{parameter}") != f"?{parameter}"
+        if is_key and len(value) >= KEY_MIN_CHARS and is_parameter_name(name) and name not in keys:
+            keys[name] = value
+        else:
+            others.append(parameter)
+    if not keys:
+        return url, {}
+    return address + (mark + "&".join(others) if others else ""), keys
+
+
+def with_stored_keys(entry: Entry, taken: Iterable[str]) -> tuple[Entry, dict[str, bytes]]:
+    """Returns a check that takes the keys of its URL from new secrets, and the values of those secrets by name.
+
+    `taken` has the names of the existing secrets.
+    """
+    url, keys = split_url_keys(str(entry.keys["url"]))
+    unique = UniqueNames(taken)
+    names = {parameter: unique.new(f"{entry.name} {parameter}") for parameter in keys}
+    secrets = {PARAMETER_MARK + parameter: name for parameter, name in names.items()}
+    values = {names[parameter]: value.encode() for parameter, value in keys.items()}
+    return replace(entry, keys={**entry.keys, "url": url, "secrets": secrets}), values
 
 
 @dataclass(frozen=True)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 from typing import TYPE_CHECKING
 
-from agent.core.ops.endpoint import redirect_target
+from agent.core.ops.endpoint import redirect_target, with_parameters
 from agent.core.ops.probe_result import GOOD_STATUSES
 from agent.mesh.network.probe.failure import ProbeFailed
 from agent.mesh.network.probe.prober import Probe
@@ -21,8 +21,8 @@ STATUSES_IN_DETAIL = 3
 
 async def probe_http(probe: Probe) -> str:
     """Requests the endpoint, follows redirects, and returns the final status as text. Raises ProbeFailed."""
-    endpoint = probe.endpoint
     expected = probe.expected
+    endpoint = with_parameters(probe.endpoint, expected.secrets)
     session = RedirectSession(endpoint, expected)
     while True:
         with contextlib.closing(await probe.connect(endpoint)) as connection:

@@ -9,7 +9,7 @@ import re
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from agent.core.ops.endpoint import Endpoint, is_header_value
+from agent.core.ops.endpoint import PARAMETER_MARK, Endpoint, is_header_value
 from agent.core.ops.probe_result import Expectation
 
 # The limits per origin and per cookie that RFC 6265 suggests.
@@ -47,7 +47,9 @@ class RedirectSession:
 
         # A redirect must not leak secrets to another origin.
         if endpoint.origin == self._first.origin:
-            headers += expected.secrets
+            headers += [
+                (name, value) for name, value in expected.secrets if not name.startswith(PARAMETER_MARK)
+            ]
         cookies = self._cookies.get(endpoint.origin)
         if cookies:
             headers.append(("Cookie", _merge_cookies(headers, cookies)))

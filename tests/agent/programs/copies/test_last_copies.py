@@ -35,7 +35,7 @@ class Mesh:
 
     def copies_of(self, node: int, folder: Path) -> LastCopies:
         mesh: Any = self
-        return LastCopies(folder, node, mesh, mesh, report_excerpt)
+        return LastCopies(folder, node, mesh, mesh, report_excerpt, lambda node: False)
 
 
 def test_copies_are_found_at_those_who_kept_them_also_after_others_came(tmp_path: Path) -> None:

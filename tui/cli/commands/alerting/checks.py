@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
 import click
 
 from agent.core.lists.checks import CHECKS
+from agent.core.lists.secrets import SECRETS
 from discovery.errors import Refused
 from tui.cli.common import print_json, print_text, run_async, scoped
 from tui.cli.completion import check_names
@@ -82,19 +83,26 @@ changes_spec = scoped("dry_run", "yes", "timeout")
 def add(scope: Scope, name: str, url: str, contains: str | None, every: str | None, on: str | None) -> int:
     """Add a check to the active spec. For more options, use `qd edit`.
 
-    URL: https://…, http://…, tcp://HOST:PORT, tls://HOST:PORT, dns://NAME or ping://HOST.
+    URL: https://…, http://…, tcp://HOST:PORT, tls://HOST:PORT, dns://NAME or ping://HOST. A key in its query, such as
+    ?apikey=…, is stored as a secret.
 
     \b
     Example:
       qd checks add shop https://shop.example.org
     """
     from tui.model.spec.check_entries import Entry
-    from tui.model.spec.spec_edits import AddChecks, parse_check
+    from tui.model.spec.spec_edits import AddChecks, parse_check, split_url_keys, with_stored_keys
 
     keys = {"url": url, "contains": contains, "every": every, "on": on}
     entry = Entry(name, {key: value for key, value in keys.items() if value is not None})
     parse_check(entry)
-    return _edit_spec(scope, "checks add", AddChecks([entry]))
+    _, url_keys = split_url_keys(url)
+    if not url_keys:
+        return _edit_spec(scope, "checks add", AddChecks([entry]))
+    scope = choose_mesh(scope)
+    stored = run_async(read_list(scope, SECRETS)).typed_rows()
+    entry, secrets = with_stored_keys(entry, (secret.name for secret in stored))
+    return _edit_spec(scope, "checks add", AddChecks([entry]), secrets)
 
 
 @checks.command()
@@ -142,10 +150,10 @@ def resume(scope: Scope, name: str) -> int:
     return _edit_spec(scope, "checks resume", SetCheckEnabled(name, enabled=True))
 
 
-def _edit_spec(scope: Scope, command: str, change: SpecEdit) -> int:
+def _edit_spec(scope: Scope, command: str, change: SpecEdit, secrets: Mapping[str, bytes] = {}) -> int:
     from tui.cli.commands.spec.edit import apply_edit
 
-    return run_async(apply_edit(choose_mesh(scope), command, change))
+    return run_async(apply_edit(choose_mesh(scope), command, change, secrets))
 
 
 @click.command(cls=QdCommand)

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import logging
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 import click
@@ -69,6 +70,8 @@ class Proposal:
     """True for a spec from the history, which the mesh has accepted before."""
     is_edit: bool = False
     """True if the text was made from the active spec."""
+    secrets: Mapping[str, bytes] = field(default_factory=dict, repr=False)
+    """The values of new secrets that are stored first, by name."""
 
 
 @click.command(cls=QdCommand)
@@ -213,6 +216,7 @@ async def review_and_send(
     has_known_base = proposal.base is not None or proposal.is_edit
     if not has_known_base:
         warnings += await revert_warnings(target, current, proposal.spec, scope.signer)
+    warnings += [f"secret {name}: added, with the key from the URL" for name in proposal.secrets]
     if scope.options["dry_run"]:
         _print_dry_run(scope, target, current, diff, warnings)
         return None
@@ -221,6 +225,18 @@ async def review_and_send(
     _print_preview(scope, target, current, diff, warnings)
     if needs_confirmation(scope):
         require_yes(proposal.command, "apply it?", f"signed as {signer.fingerprint}")
+
+    for name, value in proposal.secrets.items():
+        from tui.ops.store_value import store_value
+
+        fields = {"name": name}
+        stored = await store_value(
+            target.client, signer, "set_secret", fields, value, scope.timeout_s, print_notice
+        )
+        if stored["result"] not in SUCCESS_RESULTS:
+            return _refusal_result(
+                target, current, stored["code"] or "failed", f"secret {name}: {stored['reason']}"
+            )
 
     # `send_in_order` goes through the one host that serializes concurrent changes.
     send = send_in_order if has_known_base else send_spec

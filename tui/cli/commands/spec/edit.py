@@ -11,6 +11,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -61,8 +62,11 @@ async def _read_active(scope: Scope, client: Client) -> tuple[SpecTarget, Curren
     return target, await read_current(target, scope.timeout_s)
 
 
-async def apply_edit(scope: Scope, command: str, change: SpecEdit) -> int:
-    """Applies `change` to the active spec. After a concurrent update, retries on the newer spec until --timeout."""
+async def apply_edit(scope: Scope, command: str, change: SpecEdit, secrets: Mapping[str, bytes] = {}) -> int:
+    """Applies `change` to the active spec. After a concurrent update, retries on the newer spec until --timeout.
+
+    `secrets` are the values of new secrets that the change refers to, by name.
+    """
     from tui.model.spec.spec_edits import edited_text
 
     deadline = time.monotonic() + scope.timeout_s
@@ -86,7 +90,9 @@ async def apply_edit(scope: Scope, command: str, change: SpecEdit) -> int:
             if text == before:
                 return _print_unchanged(scope, command, target, current)
 
-            proposal = Proposal(source, text, parse_spec(source, text), command=command, is_edit=True)
+            proposal = Proposal(
+                source, text, parse_spec(source, text), command=command, is_edit=True, secrets=secrets
+            )
             result = await review_and_send(scope, target, current, proposal)
             if result is None:
                 return OK

@@ -1,0 +1,40 @@
+"""Keeps deleted secrets masked after a restart, because logs still contain them and a daemon may still print them."""
+
+from __future__ import annotations
+
+import logging
+import os
+from functools import partial
+from pathlib import Path
+
+import msgspec
+
+from agent.process.masking import Trace, remember_traces, traces_of
+from agent.process.system.disk_threads import write_later
+from agent.process.system.small_files import write_file
+from discovery.error_log import log_and_ignore
+
+logger = logging.getLogger(__name__)
+
+TRACES_MAX = 512
+"""Limits the cost of masking a log line. An ordinary password has one to three traces."""
+SALT_BYTES = 16
+
+
+class DeletedSecrets:
+    """Stores the traces of the most recently replaced or removed values in the file `path`."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._traces: list[Trace] = []
+
+    def load(self) -> None:
+        with log_and_ignore(logger, "reading the traces of deleted secrets", OSError, msgspec.DecodeError):
+            self._traces = msgspec.msgpack.decode(self._path.read_bytes(), type=list[Trace])
+            remember_traces(self._traces)
+
+    def add(self, value: bytes) -> None:
+        """Records a value that is about to be deleted. This process masks it already."""
+        self._traces = [*self._traces, *traces_of(value, os.urandom(SALT_BYTES))][-TRACES_MAX:]
+        content = msgspec.msgpack.encode(self._traces)
+        write_later(self._path, partial(write_file, self._path, content, durable=True))
