@@ -74,6 +74,10 @@ class VirtualClock:
         """Lets time pass that the monotonic clock doesn't count, as on a machine that is asleep."""
         self._suspended_s += seconds
 
+    def step(self, seconds: float) -> None:
+        """Sets the wall clock forward or back."""
+        self._start_wall_s += seconds
+
     def count_turn(self) -> None:
         """Advances the clock for a turn of a loop that had work to do."""
         self._busy_turns += 1

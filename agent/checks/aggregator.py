@@ -22,7 +22,9 @@ from agent.checks.reports import CommandResult, Probed, Runs, Verdict
 from agent.checks.verdict import FRESH_PERIODS, evaluate_each_host, evaluate_results
 from agent.core.lists.checks import COMMAND, DISABLED, DOWN, PARTIAL, PENDING, UNKNOWN, UP
 from agent.core.ops.endpoint import parse_check_url
+from agent.process.host_time import ClockStep
 from agent.process.masking import Source, mask
+from agent.spec.check_rules import period_ms
 from agent.spec.secret_rights import may_use_secrets
 from agent.spec.spec_file import CheckSpec
 from discovery.wording import some_names
@@ -234,6 +236,24 @@ class Aggregator:
         for status in self.statuses.values():
             status.counted_s = now.s
             status.due_s = -inf
+
+    def move_deadlines(self, step: ClockStep, now: Now) -> None:
+        """Moves all times from which deadlines count. The recorded outages and uptime keep their dates."""
+        for by_host in self.runs.values():
+            by_host |= {key: runs.moved(step) for key, runs in by_host.items()}
+        for name, status in self.statuses.items():
+            history = status.history
+            for times in (history.required, history.expected, history.released):
+                times |= {key: step.moved(ms) for key, ms in times.items()}
+            history.moves = {key: step.moved(ms) for key, ms in history.moves.items()}
+            known_ms = step.moved(history.known_ms)
+            is_new_cron_job = history.state == "" and period_ms(status.check) is None
+            # The moved time may lie before a scheduled run that never came.
+            history.known_ms = now.ms if is_new_cron_job else known_ms
+            status.due_s = -inf
+            self._note_change(name)
+        for history in self.removed.histories.values():
+            history.removed_ms = step.moved(history.removed_ms)
 
     def resign(self, now: Now) -> None:
         """Resets all checks to pending, because this node is no longer an aggregator and will get no more results."""

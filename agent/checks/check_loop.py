@@ -7,7 +7,7 @@ import asyncio
 import ipaddress
 import logging
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from math import inf
 from typing import TYPE_CHECKING
 
@@ -27,8 +27,9 @@ from agent.core.planned_work import is_planned
 from agent.mesh.federation.fanout import Fanout
 from agent.mesh.inventory.inventory import Inventory
 from agent.mesh.network.clock_skew import has_wrong_clock
-from agent.process.event_log import wall_ms
+from agent.process.host_time import ClockStep
 from agent.process.system.interfaces import interface_networks
+from agent.process.system.steady_clock import CLOCK, steady_ms
 from agent.process.tasks import Tasks
 from agent.spec.check_rules import REDIRECTS, http_statuses, timeout_ms
 from agent.spec.spec_file import CheckSpec
@@ -47,6 +48,8 @@ logger = logging.getLogger(__name__)
 DEBOUNCE_S = 0.05
 STALL_S = 3.0
 """Timer delay beyond which the agent assumes that it was suspended and has missed reports."""
+STEP_SPREAD_MS = 120_000
+"""Time within which hosts whose clocks were set together all follow the step."""
 JOINING_S = 0.25
 ROSTER_PAUSE_S = 0.01
 """Minimum time between two scans of the member list, per member: a large mesh changes more often, and each scan costs
@@ -67,7 +70,7 @@ RECENT_EVERY_S = 10.0
 
 
 def now() -> Now:
-    return Now(time.monotonic(), wall_ms())
+    return Now(time.monotonic(), steady_ms())
 
 
 class CheckLoop:
@@ -80,7 +83,10 @@ class CheckLoop:
         inventory: Inventory,
         fanout: Fanout,
         lacks_secrets: Callable[[int], bool],
+        is_published: Callable[[int], Awaitable[bool]],
     ) -> None:
+        """`is_published(port)` returns True if a container of this host publishes the port."""
+        self._is_published = is_published
         self._lacks_secrets = lacks_secrets
         self._context = context
         self._swim = swim
@@ -116,6 +122,13 @@ class CheckLoop:
     def set_acks(self, acked_ms: Mapping[str, int]) -> None:
         self.node.aggregator.set_acks(acked_ms)
         if acked_ms:
+            self._wake.set()
+
+    def follow_clock(self, step: ClockStep | None) -> None:
+        if step is not None or CLOCK.follows_within(STEP_SPREAD_MS):
+            # Until all hosts have followed, the times of their runs may be off by the step.
+            self.node.aggregator.settled_s = time.monotonic() + STEP_SPREAD_MS / 1000
+        if self.node.follow_clock(step, CLOCK.error_ms(), now()):
             self._wake.set()
 
     def members_changed(self) -> None:
@@ -310,8 +323,14 @@ class CheckLoop:
             tls_name=check.tls_name or "",
             if_untrusted="if that is intended, set verify = false",
             redirects=REDIRECTS if check.redirects is None else check.redirects,
+            awaits_close=target.endpoint.scheme == "tcp" and target.is_on(self.node.views.get(self.me)),
         )
-        return await probe(target.endpoint, timeout_ms(check) / 1000, expected)
+        result = await probe(target.endpoint, timeout_ms(check) / 1000, expected)
+        # An engine's proxy accepts each local connection, and closes it if the container refuses.
+        if result.was_closed and await self._is_published(target.endpoint.port):
+            detail = "the container that publishes this port doesn't accept connections"
+            return msgspec.structs.replace(result, result="refused", detail=detail, no_connection=True)
+        return result
 
     async def _probe_due(self, target: Target) -> None:
         result = ProbeResult(result="unable", detail="an error in the agent; see `qd failures`")

@@ -5,8 +5,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Collection, Iterable, Mapping
-from typing import TYPE_CHECKING
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Protocol
 
 import msgspec
 
@@ -30,6 +30,7 @@ from agent.core.lists.listing import Listing, Note, Query, UnreadSource
 from agent.core.ops.endpoint import is_loopback_host, parse_check_url
 from agent.mesh.federation.fanout import Fanout
 from agent.mesh.inventory.inventory import Inventory
+from agent.process.host_time import ClockStep
 from agent.process.system.disk_threads import writes_done
 from agent.process.tasks import Tasks
 from agent.spec.selector import read_selector
@@ -41,19 +42,30 @@ from discovery.rpc import Empty
 from discovery.swim import Swim
 
 if TYPE_CHECKING:
-    from agent.alerts.records.alert_record import Alert
     from agent.chain.admin.admin_state import Acked
     from agent.checks.check_methods import CheckMethods
     from agent.checks.heartbeat_inbox import HeartbeatInbox
     from agent.checks.own_commands import OwnCommands
     from agent.checks.ping_inbox import PingInbox
     from agent.checks.reports import Runs
+    from agent.host.services.containers.container_inspection import Container
+
+    PublishedContainers = Callable[[], Awaitable[tuple[list[Container], Sequence[UnreadSource]]]]
 
 logger = logging.getLogger(__name__)
 
 MEMBERS_ASKED = 3
 """Maximum number of another mesh's members to try, one after the other, when fetching that mesh's checks."""
 OTHER_MESH_TIMEOUT_S = 5.0
+
+
+class FiringAlert(Protocol):
+    @property
+    def id(self) -> str: ...
+    @property
+    def row(self) -> str: ...
+    @property
+    def subject(self) -> str: ...
 
 
 class CheckManager:
@@ -66,6 +78,7 @@ class CheckManager:
         inventory: Inventory,
         fanout: Fanout,
         lacks_secrets: Callable[[int], bool],
+        published_containers: PublishedContainers,
     ) -> None:
         self._lacks_secrets = lacks_secrets
         self.ports: set[int] = set()
@@ -76,6 +89,7 @@ class CheckManager:
         self._swim = swim
         self._inventory = inventory
         self._fanout = fanout
+        self._published_containers = published_containers
         self._checks: dict[str, CheckSpec] = {}
         self._running: CheckMethods | None = None
         self._inbox: HeartbeatInbox | None = None
@@ -91,7 +105,14 @@ class CheckManager:
             from agent.checks.check_loop import CheckLoop
             from agent.checks.check_methods import CheckMethods
 
-            loop = CheckLoop(self._context, self._swim, self._inventory, self._fanout, self._lacks_secrets)
+            loop = CheckLoop(
+                self._context,
+                self._swim,
+                self._inventory,
+                self._fanout,
+                self._lacks_secrets,
+                self._is_published,
+            )
             self._running = CheckMethods(loop, self._fanout)
         if self._running is not None and checks:
             self._running.loop.set_checks(spec.check)
@@ -107,6 +128,10 @@ class CheckManager:
         )
         self._follow_heartbeats()
         self._follow_tokens()
+
+    async def _is_published(self, port: int) -> bool:
+        containers, _ = await self._published_containers()
+        return any(port in container.published_ports for container in containers)
 
     def _follow_heartbeats(self) -> None:
         """Starts or stops the receiver for `qd heartbeat`, which runs while this node is a host and the spec has a
@@ -148,7 +173,7 @@ class CheckManager:
         of_spool = [] if self._inbox is None else self._inbox.spool.unread()
         return of_spool + ([] if self.pings is None else self.pings.unread())
 
-    def set_acks(self, firing: Iterable[Alert], acks: Mapping[str, Acked]) -> None:
+    def set_acks(self, firing: Iterable[FiringAlert], acks: Mapping[str, Acked]) -> None:
         """Passes on which checks have an acknowledged alert. That ends the wait for a heartbeat's silent hosts."""
         if self._running is None:
             return
@@ -156,6 +181,10 @@ class CheckManager:
         self._running.loop.set_acks(
             {alert.subject: acks[alert.id].at_ms for alert in of_checks if alert.id in acks}
         )
+
+    def follow_clock(self, step: ClockStep | None) -> None:
+        if self._running is not None:
+            self._running.loop.follow_clock(step)
 
     def members_changed(self) -> None:
         if self._running is not None:

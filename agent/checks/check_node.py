@@ -11,6 +11,7 @@ from math import inf
 from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
 from agent.checks.aggregator import SETTLE_S, SWEEP_S, Aggregator, Now, TimedResult
 from agent.checks.check_rows import check_rows
@@ -24,6 +25,7 @@ from agent.checks.probers import Absence, Host, Owners, Roster, Target
 from agent.checks.reports import HostView, Runs
 from agent.core.lists.checks import ListedCheck
 from agent.core.lists.listing import Query
+from agent.process.host_time import STEP_MIN_MS, ClockStep
 from agent.spec.check_rules import every_ms
 from agent.spec.spec_file import CheckSpec
 from discovery.bounded_dict import BoundedDict
@@ -41,6 +43,8 @@ LOOKUP_MIN_S = 10.0
 LOOKUP_MAX_S = 300.0
 SEND_WITHIN_S = 5.0
 """Longest batching delay for probe results that can't change a check's state."""
+RESEND_S = 60.0
+"""Delay before runs that moved with a clock step are sent, so that a peer that steps later doesn't move them again."""
 VIEW_SPACING_S = 0.25
 """Delay from one host to the next in sending network information, so that an aggregator isn't flooded with new
 connections."""
@@ -86,6 +90,7 @@ class CheckNode:
         self.has_wrong_clock = False
         """True while this host's clock is wrong. Its histories are then not shared, as they would misdate outages."""
         self.has_unsaved_runs = False
+        self._clock_error_ms = 0
         self._outboxes: dict[str, Outbox] = {}
         self._reported: set[str] = set()
         """Names of the heartbeats whose job has completed on this host since the agent started."""
@@ -234,7 +239,8 @@ class CheckNode:
         for name, (command_result, age_ms) in update.commands.items():
             self.aggregator.put_command_result(name, sender, command_result, now.s - age_ms / 1000)
         for name, host, runs in update.runs:
-            first_hand = host == sender and name in update.reported
+            held = self.aggregator.runs.get(name, {}).get(host, Runs())
+            first_hand = host == sender and (name in update.reported or runs.ended_at_ms == held.ended_at_ms)
             self.has_unsaved_runs |= self.aggregator.put_runs(name, host, runs, first_hand=first_hand)
         for name, history in update.histories.items():
             self.aggregator.put_history(name, history, now)
@@ -244,8 +250,26 @@ class CheckNode:
         if runs.ended_at_ms != held.ended_at_ms:
             self._reported.add(name)
             runs = with_streak(self.aggregator.statuses[name].check, held, runs)
+            runs = replace(runs, run_error_ms=self._clock_error_ms, clock_error_ms=self._clock_error_ms)
         self.aggregator.put_runs(name, self._me, runs, first_hand=True)
         self._queue_for_aggregators(("runs", name, self._me), now.s)
+
+    def follow_clock(self, step: ClockStep | None, error_ms: int, now: Now) -> bool:
+        """Applies a step of the steady clock, and the system clock's distance from it. Returns True on a change."""
+        self._clock_error_ms = error_ms
+        has_changed = step is not None
+        if step is not None:
+            self.aggregator.move_deadlines(step, now)
+        for name, by_host in self.aggregator.runs.items():
+            own = by_host.get(self._me)
+            if own is not None and (step or abs(error_ms - own.clock_error_ms) >= STEP_MIN_MS):
+                self.aggregator.put_runs(
+                    name, self._me, replace(own, clock_error_ms=error_ms), first_hand=True
+                )
+                self._queue_for_aggregators(("runs", name, self._me), now.s + (RESEND_S if step else 0.0))
+                has_changed = True
+        self.has_unsaved_runs |= has_changed
+        return has_changed
 
     def finish_command(self, check: CheckSpec, outcome: Outcome | None, now_s: float) -> None:
         """Records the outcome of a command check, and queues the result for the aggregators.

@@ -35,6 +35,12 @@ def unpack(archive: bytes) -> Iterator[ArchivedDay]:
     return (ArchivedDay(*_RECORD.unpack(record)) for record in _records(archive))
 
 
+def days_between(archive: bytes, first: int, last: int) -> Iterator[ArchivedDay]:
+    """Yields the archived days with the numbers `first` to `last`."""
+    start, end = (_offset_of(archive, max(0, day).to_bytes(_DAY_BYTES)) for day in (first, last + 1))
+    return unpack(archive[start:end])
+
+
 def merge(archive: bytes, other: bytes) -> bytes:
     """Merges two archives of daily uptime summaries, and keeps the newest RETENTION_DAYS days.
 
@@ -44,14 +50,18 @@ def merge(archive: bytes, other: bytes) -> bytes:
     is_damaged = len(other) % _RECORD.size != 0
     if is_damaged or archive.endswith(other):
         return archive
-    offsets = range(0, len(archive), _RECORD.size)
-    earlier_days = bisect_left(offsets, other[:_DAY_BYTES], key=lambda at: archive[at : at + _DAY_BYTES])
-    earlier = archive[: earlier_days * _RECORD.size]
+    earlier = archive[: _offset_of(archive, other[:_DAY_BYTES])]
     overlap = archive[len(earlier) :]
     if overlap:
         by_day = {record[:_DAY_BYTES]: record for record in sorted(_records(overlap + other))}
         other = b"".join(by_day.values())
     return (earlier + other)[-RETENTION_DAYS * _RECORD.size :]
+
+
+def _offset_of(archive: bytes, day: bytes) -> int:
+    """Returns the offset of the first record that isn't earlier than the packed day number `day`."""
+    offsets = range(0, len(archive), _RECORD.size)
+    return _RECORD.size * bisect_left(offsets, day, key=lambda at: archive[at : at + _DAY_BYTES])
 
 
 def _records(archive: bytes) -> list[bytes]:

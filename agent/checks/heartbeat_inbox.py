@@ -24,7 +24,6 @@ from agent.checks.reports import Runs
 from agent.context.node_context import NodeContext
 from agent.core.reading import Reading
 from agent.core.rights import OBSERVE
-from agent.process.event_log import wall_ms
 from agent.process.home.heartbeat_spool import (
     IN_USE,
     REPORT_MAX_BYTES,
@@ -40,6 +39,7 @@ from agent.process.home.host_home import GROUP
 from agent.process.system.disk_threads import writes_done
 from agent.process.system.os_info import timezone_name
 from agent.process.system.path_calls import call_on_path
+from agent.process.system.steady_clock import CLOCK, retention, steady_ms
 from agent.process.tasks import Tasks
 from agent.spec.check_rules import good_statuses
 from agent.spec.spec_file import CheckSpec
@@ -218,12 +218,25 @@ class HeartbeatInbox:
             runs = before = self._store.get(name)
             for report in reports:
                 good = (0,) if report.took_ms is None else good_statuses(check)
-                runs = with_report(runs, report, wall_ms(), with_lines=self._with_lines, good=good)
+                runs = with_report(
+                    runs, _in_steady_time(report), steady_ms(), with_lines=self._with_lines, good=good
+                )
             if runs != before:
                 self._store.put(name, msgspec.structs.replace(runs, timezone=timezone_name()))
         except Refused as error:
             return error
         return None
+
+
+def _in_steady_time(report: Report) -> Report:
+    """Converts the times that `qd heartbeat` took from the system clock."""
+    latest_ms = report.ended_at_ms or report.started_at_ms
+    error_ms = latest_ms - CLOCK.from_system(latest_ms)
+    return msgspec.structs.replace(
+        report,
+        started_at_ms=max(0, report.started_at_ms - error_ms),
+        ended_at_ms=report.ended_at_ms and report.ended_at_ms - error_ms,
+    )
 
 
 def _read_spool(spool: Path) -> dict[Path, Report | None]:
@@ -255,7 +268,7 @@ def _delete_processed(files: Mapping[Path, Report | None], waiting: Container[st
             if (
                 found is None
                 or found.name not in waiting
-                or path.lstat().st_mtime < time.time() - UNKNOWN_KEPT_S
+                or path.lstat().st_mtime < time.time() - retention(UNKNOWN_KEPT_S)
             ):
                 path.unlink()
 

@@ -140,13 +140,13 @@ def _evaluate_host(
     # The deadline counts from the last success, or from when the check was added or edited.
     good_ms = _last_success_ms(check, runs, zone)
     from_ms = max(past.moved_ms, past.known_ms if good_ms is None else good_ms)
-    due_ms = _due_ms(check, zone, from_ms)
+    due_ms = _due_on_host_ms(check, runs, zone, from_ms, was_down=past.was_down)
     late_ms = due_ms + grace_ms(check)
     if now_ms >= late_ms:
         return _HostVerdict(DOWN, _overdue_reason(runs, zone))
 
     if good_ms is not None:
-        if past.was_down and now_ms >= _due_ms(check, zone, good_ms) + grace_ms(check):
+        if past.was_down and from_ms > good_ms and now_ms >= _due_ms(check, zone, good_ms) + grace_ms(check):
             # Only an edit of the check has moved the deadline, which is no recovery.
             return _HostVerdict(PENDING, "no run since the check was changed", late_ms)
         return _HostVerdict(UP, _not_ended(runs.unended_ms, zone), late_ms)
@@ -160,13 +160,23 @@ def _evaluate_host(
     return _HostVerdict(UNKNOWN, "no report yet, still within the grace period", late_ms)
 
 
+def _due_on_host_ms(check: CheckSpec, runs: Runs, zone: str, after_ms: int, *, was_down: bool) -> int:
+    """Returns when a host's job is next due, given that cron follows a system clock that may be wrong or was set."""
+    due_ms = _due_ms(check, zone, after_ms + runs.run_error_ms) - runs.run_error_ms
+    is_rescheduled = runs.clock_error_ms != runs.run_error_ms and period_ms(check) is None
+    if not is_rescheduled or was_down or due_ms >= NEVER_MS:
+        return due_ms
+    # The deadline has moved with the step, and may now lie between two of cron's runs.
+    return _due_ms(check, zone, due_ms + runs.clock_error_ms - EARLY_MIN_MS) - runs.clock_error_ms
+
+
 def _last_success_ms(check: CheckSpec, runs: Runs, zone: str) -> int | None:
     """Returns the time at which a heartbeat's job counts as having last succeeded; None if it never has.
 
     This is normally the end of the last successful run. If that run started and ended just before a scheduled time, the
     scheduled time is returned instead, so that the slightly early run isn't reported as missed.
     """
-    if runs.good_at_ms is None or period_ms(check) is not None:
+    if runs.good_at_ms is None or period_ms(check) is not None or runs.run_error_ms:
         return runs.good_at_ms
     due_ms = _due_ms(check, zone, runs.good_at_ms)
     gap_ms = _period_after(check, zone, due_ms)

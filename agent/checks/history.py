@@ -140,13 +140,24 @@ class History(msgspec.Struct, omit_defaults=True):
     def _newest_day(self) -> int:
         return self.days.first + DAYS - 1
 
-    def _completed_days(self, count: int, now_ms: int) -> bytes:
-        """Packs the last `count` daily uptime summaries for long-term storage, omitting today and days without data."""
+    def _packed_days(self, count: int, before: int) -> bytes:
+        """Packs the last `count` daily summaries for the archive, if they have data and precede the day `before`."""
         return day_archive.pack(
             day_archive.ArchivedDay(number, day.weight, day.up_ms, day.partial_ms, day.down_ms)
             for number, day in self.days.last(count, self._newest_day)
-            if day.weight > 0 and number < now_ms // DAY_MS
+            if day.weight > 0 and number < before
         )
+
+    def _turn_to(self, today: int) -> None:
+        """Makes `today` the newest daily summary. If the date has jumped, the archive supplies the days before it."""
+        if today == self._newest_day:
+            return
+        self.archive = day_archive.merge(self.archive, self._packed_days(1, self._newest_day + 1))
+        self.days.put(today, self.days.get(today), DAYS, today)
+        for day in day_archive.days_between(self.archive, today - DAYS + 1, today):
+            if day.weight > self.days.get(day.number).weight:
+                summary = Summary(day.up_ms, day.partial_ms, day.down_ms, weight=day.weight)
+                self.days.put(day.number, summary, DAYS, today)
 
     def _tiers(self) -> tuple[tuple[Summaries, int, int], ...]:
         return (self.half_hours, HALF_HOUR_MS, HALF_HOURS), (self.days, DAY_MS, DAYS)
@@ -164,19 +175,12 @@ class History(msgspec.Struct, omit_defaults=True):
         is_between = len(changes) > 1 and self.state == PARTIAL and changes[-2].state != state
         if is_between and now_ms - changes[-1].at_ms < passing_ms:
             changes.pop()
-        at_ms = max(now_ms, changes[-1].at_ms + 1) if changes else now_ms
-        self._keep([*changes, StateChange(at_ms, state, reason[:REASON_CHARS])], now_ms)
+        # Changes stay in order, unless the last one has the date of a clock that was far ahead.
+        at_ms = self.changed_ms + 1 if now_ms <= self.changed_ms < now_ms + HALF_HOUR_MS else now_ms
+        self.changes = [*changes, StateChange(at_ms, state, reason[:REASON_CHARS])][-CHANGES_MAX:]
         if not has_quorum and state != DISABLED:
             self.quorum = self.quorum.extended(minority_changes=[at_ms])
         return True
-
-    def _keep(self, changes: list[StateChange], now_ms: int) -> None:
-        """Stores the state changes of the last DAYS days, limited to the newest CHANGES_MAX.
-
-        One older change is included, because it gives the check's state at the start of those days.
-        """
-        old = sum(change.at_ms < now_ms - DAYS * DAY_MS for change in changes)
-        self.changes = changes[max(0, old - 1) :][-CHANGES_MAX:]
 
     def spend(self, state: str, ms: int, took_ms: float | None, hosts: int, now_ms: int) -> None:
         """Records that the check was in `state` for another `ms` milliseconds, in its half-hourly and daily uptime.
@@ -187,8 +191,7 @@ class History(msgspec.Struct, omit_defaults=True):
         """
         if state not in CONCLUSIVE_STATES or ms <= 0:
             return
-        if now_ms // DAY_MS != self._newest_day:
-            self.archive = day_archive.merge(self.archive, self._completed_days(1, now_ms))
+        self._turn_to(now_ms // DAY_MS)
         for summaries, period_ms, count in self._tiers():
             number = now_ms // period_ms
             old = summaries.get(number)
@@ -222,13 +225,14 @@ class History(msgspec.Struct, omit_defaults=True):
         periods = [(start_ms, end_ms) for start_ms, end_ms in other.quorum.periods if end_ms <= latest_ms]
         self.quorum = self.quorum.extended(periods, other.quorum.minority_changes)
         theirs = [each for each in other.changes if each.at_ms <= latest_ms and each.state in RECORDED_STATES]
-        self._keep(self.quorum.merge_changes([self.changes, theirs], now_ms), now_ms)
+        self.changes = self.quorum.merge_changes([self.changes, theirs], now_ms)[-CHANGES_MAX:]
 
     def _merge_summaries(self, other: History, now_ms: int) -> None:
         """Keeps, for each period, the uptime summary that is based on more observations."""
         # The other history may lack its archive, which is stored in a separate file. So all of its days are added.
-        for days in (other.archive, other._completed_days(DAYS, now_ms), self._completed_days(1, now_ms)):
+        for days in (other.archive, other._packed_days(DAYS, now_ms // DAY_MS)):
             self.archive = day_archive.merge(self.archive, days)
+        self._turn_to(now_ms // DAY_MS)
         for (mine, period_ms, count), (given, _, _) in zip(self._tiers(), other._tiers(), strict=True):
             for number, summary in given.last(count, now_ms // period_ms):
                 if summary.weight > mine.get(number).weight:

@@ -15,8 +15,8 @@ from agent.checks.check_loop import CheckLoop
 from agent.checks.heartbeat_runs import with_report
 from agent.checks.reports import Runs
 from agent.core.lists.listing import UnreadSource
-from agent.process.event_log import wall_ms
 from agent.process.home.heartbeat_spool import Report, last_lines
+from agent.process.system.steady_clock import steady_ms
 from agent.process.tasks import Tasks
 from agent.secrets.secret_store import SecretStore
 from agent.spec.check_rules import TOKEN, good_statuses
@@ -129,7 +129,7 @@ class PingInbox:
         logger.debug("heartbeat %s: received %s over HTTP", name, event)
         if event == "log":
             return
-        at_ms = wall_ms() - (waited_ms if waited_ms >= LONG_WAIT_MS else 0)
+        at_ms = steady_ms() - (waited_ms if waited_ms >= LONG_WAIT_MS else 0)
         self._loop.put_unsaved_runs(name, self._runs_after(check, event, output, at_ms))
         if self._next_save is None:
             self._next_save = self._tasks.spawn(self._save())
@@ -139,7 +139,7 @@ class PingInbox:
     def _runs_after(self, check: CheckSpec, event: str | int, output: bytes, at_ms: int) -> Runs:
         """Returns this host's runs of a heartbeat, updated with an event that was reported over HTTP."""
         held = self._loop.node.aggregator.runs.get(check.name, {})
-        now_ms = wall_ms()
+        now_ms = steady_ms()
         own = held.get(self._loop.me, Runs())
         if event == "start":
             return with_report(own, Report(name=check.name, started_at_ms=at_ms), now_ms)

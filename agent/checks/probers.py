@@ -98,7 +98,7 @@ class Target(NamedTuple):
         stamp = zlib.crc32(msgspec.json.encode(keys + extra if uses_extra_keys else keys))
         stamp = zlib.crc32((check.tls_name or "").encode(), stamp)
         is_name = bool(host) and _ip(host) is None
-        is_per_host = bool(check.on.strip()) and (is_loopback_host(host) or host in ("0.0.0.0", "::"))
+        is_per_host = bool(check.on.strip()) and _is_own_address(host)
         return cls(check, endpoint, host, is_name, every_ms(check) / 1000, stamp, is_per_host)
 
     @property
@@ -116,6 +116,17 @@ class Target(NamedTuple):
         if not self.is_name:
             return (self.host,) if self.host else ()
         return () if view is None else view.names.get(self.host, ())
+
+    def is_on(self, view: HostView | None) -> bool:
+        """Returns True if the target is on the host that `view` describes."""
+        own = {text.partition("/")[0] for text in view.interfaces} if view else set()
+        return _is_own_address(self.host) or any(
+            each in own or is_within(each, ()) for each in self.addresses(view)
+        )
+
+
+def _is_own_address(host: str) -> bool:
+    return is_loopback_host(host) or host in ("0.0.0.0", "::")
 
 
 @lru_cache(4096)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from agent.checks.history import DAYS, History
+from agent.process.system.steady_clock import retention
 from discovery.time_units import DAY_MS
 
 REMOVED_MAX = 1000
@@ -20,4 +21,6 @@ class RemovedChecks:
     def expire(self, now_ms: int) -> None:
         """Drops the histories that are too old, and the oldest beyond REMOVED_MAX."""
         newest = sorted(self.histories.items(), key=lambda item: item[1].removed_ms)[-REMOVED_MAX:]
-        self.histories = {name: each for name, each in newest if now_ms < each.removed_ms + DAYS * DAY_MS}
+        self.histories = {
+            name: each for name, each in newest if now_ms < each.removed_ms + retention(DAYS * DAY_MS)
+        }

@@ -6,7 +6,9 @@ from typing import Annotated, NamedTuple
 
 import msgspec
 from msgspec import Meta
+from msgspec.structs import replace
 
+from agent.process.host_time import ClockStep
 from agent.process.masking import Masked
 from agent.spec.check_rules import FAILURES
 
@@ -44,6 +46,28 @@ class Runs(msgspec.Struct, frozen=True, omit_defaults=True):
     """The latest failed run. A success doesn't clear it, so that the failure is still notified."""
     streak_ms: UnixMs | None = None
     """Start of the first of the latest runs that have skipped no period."""
+    run_error_ms: int = 0
+    """How far the system clock, which cron follows, was ahead of these times at the latest completed run."""
+    clock_error_ms: int = 0
+    """How far it is ahead now."""
+
+    def moved(self, step: ClockStep) -> Runs:
+        """Returns the runs with their times moved by a step of the clock."""
+
+        def moved(ms: int | None) -> int | None:
+            return ms and step.moved(ms)
+
+        ended_ms = self.ended_at_ms or 0
+        return replace(
+            self,
+            started_at_ms=moved(self.started_at_ms),
+            ended_at_ms=moved(self.ended_at_ms),
+            good_at_ms=moved(self.good_at_ms),
+            unended_ms=moved(self.unended_ms),
+            streak_ms=moved(self.streak_ms),
+            failure=self.failure and replace(self.failure, ended_at_ms=step.moved(self.failure.ended_at_ms)),
+            run_error_ms=self.run_error_ms + ended_ms - step.moved(ended_ms),
+        )
 
 
 class Certificate(msgspec.Struct, frozen=True, array_like=True, order=True):

@@ -22,6 +22,7 @@ from agent.host.memory_kills import MemoryKill
 from agent.process.event_log import wall_ms
 from agent.process.shutdown import Shutdown
 from agent.process.system.os_info import uptime_ms
+from agent.process.system.steady_clock import CLOCK
 from discovery.error_log import log_and_ignore
 from discovery.time_units import WEEK_MS
 
@@ -119,8 +120,9 @@ class HostEvents:
         program = kill.program if self._names_processes else ""
         target = service or program or None
         same = (event for event in self._events if (event.source, event.target) == ("oom", target))
-        if all(abs(kill.at_ms - event.at_ms) >= SAME_KILL_MS for event in same):
-            self._add(HostEvent(kill.at_ms, "oom", target, kill.text(named=self._names_processes)))
+        at_ms = CLOCK.from_system(kill.at_ms)
+        if all(abs(at_ms - event.at_ms) >= SAME_KILL_MS for event in same):
+            self._add(HostEvent(at_ms, "oom", target, kill.text(named=self._names_processes)))
 
     def _add(self, new: HostEvent) -> None:
         same = [event for event in self._events if event.source == new.source]
@@ -130,12 +132,12 @@ class HostEvents:
 
     def rows(self) -> list[Row]:
         """Returns a row of `qd failures` for each recent event."""
-        now_ms = wall_ms()
+        now_ms = CLOCK.now_ms()
         rows = [
             {
                 **dict.fromkeys(("action", "retry_after_ms", "until_ms", "from_replica")),
                 **msgspec.structs.asdict(event),
-                "age_ms": uptime_ms() if event is self._boot else max(0, now_ms - event.at_ms),
+                "age_ms": uptime_ms() if event is self._boot else abs(now_ms - event.at_ms),
             }
             for event in self._events
         ]

@@ -15,6 +15,7 @@ from agent.chain.journal.journal import Journal
 from agent.host.services.failed_services import ServiceFailure
 from agent.host.services.timer_jobs import without_job_status
 from agent.process.event_log import wall_ms
+from agent.process.system.steady_clock import retention
 from discovery.time_units import WEEK_MS
 
 logger = logging.getLogger(__name__)
@@ -88,6 +89,6 @@ def _within_limits(oldest_first: Sequence[PastFailure], now_ms: int) -> list[Pas
     for failure in reversed(oldest_first):
         service = (failure.source, failure.target)
         counts[service] += 1
-        if counts[service] <= PER_SERVICE_MAX and now_ms - failure.at_ms < RETENTION_MS:
+        if counts[service] <= PER_SERVICE_MAX and now_ms - failure.at_ms < retention(RETENTION_MS):
             retained.append(failure)
     return retained[:FAILURES_MAX][::-1]

@@ -24,6 +24,7 @@ from agent.core.rights import ADMIN
 from agent.jobs.image_jobs import Jobs, recovered_by
 from agent.jobs.job_state import Progress, quorum_of, state_of
 from agent.jobs.window_plan import (
+    CLOCK_SKEW_MS,
     KnownHost,
     blocks_windows,
     has_quorum,
@@ -36,6 +37,7 @@ from agent.jobs.window_plan import (
 )
 from agent.mesh.inventory.inventory import Inventory
 from agent.process.event_log import wall_ms
+from agent.process.system.steady_clock import CLOCK
 from agent.programs.engine import Engine
 from agent.programs.node_chains import NodeChains
 from agent.spec.schedule import next_time
@@ -102,7 +104,7 @@ class PatchWindows:
         """Starts a due patch window and records missed windows. Returns the seconds until the next poll."""
         entries = self._chains.spec.patch
         spec = self._chains.spec_record
-        now_ms = wall_ms()
+        now_ms = wall_ms() - CLOCK.error_ms()
         if spec is None or spec.confirm is not None:
             # An unconfirmed spec may still be rolled back, so it must not patch hosts.
             for entry in entries:
@@ -112,8 +114,9 @@ class PatchWindows:
             return LONGEST_SLEEP_S
         self._since_ms = {entry: self._since_ms.get(entry, spec.at_ms) for entry in entries}
         self._skip_read_only_entries(now_ms)
-        has_missed = await self._record_missed(spec)
-        due = self._due_windows(entries, now_ms)
+        has_missed = await self._record_missed(spec, now_ms)
+        # Jobs are timed by the system clock. While that is wrong, the window is left to another host, or missed.
+        due = self._due_windows(entries, now_ms) if abs(CLOCK.error_ms()) < CLOCK_SKEW_MS else []
         nodes = self._nodes()
         try:
             require_one_version(node.record for node in nodes if node.is_present and node.record.is_host)
@@ -206,7 +209,7 @@ class PatchWindows:
         self._waited[entry.name] = dict(sorted({**waited, start_ms: why}.items())[-2:])
         return waited.get(start_ms) != why
 
-    async def _record_missed(self, spec: Spec) -> bool:
+    async def _record_missed(self, spec: Spec, now_ms: int) -> bool:
         """Records a placeholder job for each scheduled patch window that closed without starting a job.
 
         Each host first waits for a different time, so that normally only one writes the record. Returns True if any
@@ -216,7 +219,7 @@ class PatchWindows:
         now = time.monotonic()
         missed = {}
         for entry, since_ms in self._since_ms.items():
-            start_ms = missed_start(entry, since_ms, jobs, wall_ms())
+            start_ms = missed_start(entry, since_ms, jobs, now_ms)
             if start_ms is not None:
                 missed[window_id(entry.name, start_ms)] = (entry, start_ms)
         if not missed:

@@ -36,9 +36,10 @@ from agent.process.system import addresses
 from agent.process.system.bind_scope import LOOPBACK, BindScope
 from agent.process.system.os_info import read_system_name
 from agent.process.system.path_calls import call_on_path
+from agent.process.system.steady_clock import CLOCK, CLOCK_FACT, ClockState
 from agent.process.tasks import Tasks
 from discovery.error_log import log_and_ignore
-from discovery.errors import LocalError
+from discovery.errors import LocalError, Refused
 from discovery.identity import id_text
 from discovery.ip_mapping import ANY_ADDRESS
 from discovery.member import addr_text
@@ -131,6 +132,12 @@ class NodeResources(msgspec.Struct, frozen=True):
     run_files: RunFiles
 
 
+def save_clock(journal: Journal) -> None:
+    """Stores the steady clock, so that the next process can tell whether the date has jumped."""
+    with log_and_ignore(logger, "saving the clock", Refused):
+        journal.set(CLOCK_FACT, msgspec.to_builtins(CLOCK.state))
+
+
 async def open_resources(
     settings: Settings, home: Home, shutdown: Shutdown, times: StartTimes, stack: ComponentStack
 ) -> NodeResources:
@@ -156,6 +163,9 @@ async def open_resources(
     stack.add(run_files)
     stack.add_log(events, log)
     stack.add(folder.journal)
+    CLOCK.start(folder.journal.get(CLOCK_FACT, kind=ClockState))
+    stack.add(CLOCK)
+    stack.callback(save_clock, folder.journal)
     times.end_step("journal")
 
     host_settings = HostSettings(settings)
@@ -176,7 +186,7 @@ async def open_resources(
         folder=folder,
         events=events,
         build=build,
-        start_ms=folder.journal.next_start_ms(wall_ms()),
+        start_ms=folder.journal.next_start_ms(CLOCK.now_ms()),
         local_addr=addresses.local_address(settings.bind, port),
         topics=NodeTopics(),
         system_name=await read_system_name(),

@@ -18,9 +18,11 @@ from agent.core.lists.problem import Rank
 from agent.node.components import Components
 from agent.node.idle_mode import IdleMode
 from agent.node.member_events import MemberEvents
+from agent.node.resources import save_clock
 from agent.process import heap
 from agent.process.shutdown import Shutdown
 from agent.process.system.disk_threads import write_in_order
+from agent.process.system.steady_clock import CLOCK
 from agent.process.tasks import report_errors
 from agent.process.ticker import longer_when_idle, tick
 from agent.programs.supervisor import failed_commands
@@ -35,6 +37,7 @@ GREET_ALONE_S = 0.5
 GREET_S = 30.0
 UPKEEP_S = 5.0
 SAVE_MEMBERS_S = 60.0
+SAVE_CLOCK_S = 600.0
 TRIM_S = 60.0
 CLEAN_S = HOUR_S
 ANNOUNCE_INTERVAL_MIN_S = 60.0
@@ -134,6 +137,8 @@ def upkeep_loops(components: Components, member_events: MemberEvents) -> list[Ca
     return [
         partial(_greet_new_nodes, components),
         IdleMode(components).run,
+        partial(_repeat, partial(_follow_clock, components), UPKEEP_S),
+        partial(_repeat, partial(save_clock, components.resources.context.journal), SAVE_CLOCK_S),
         partial(_repeat, lambda: workload.snapshots.check(workload.engine.daemons.names()), UPKEEP_S),
         *(partial(_repeat, step, UPKEEP_S, slower_when_idle=True) for step in frequent),
         partial(_repeat, network.seeds.save_members, SAVE_MEMBERS_S, immediately=False),
@@ -152,6 +157,15 @@ async def _repeat(
         if inspect.isawaitable(result):
             await result
         await tick(longer_when_idle(every_s) if slower_when_idle else every_s)
+
+
+def _follow_clock(components: Components) -> None:
+    """Updates the steady clock, and has the deadlines of checks and alerts moved if it steps."""
+    step = CLOCK.update()
+    components.workload.checks.follow_clock(step)
+    if step is not None:
+        components.api.handlers.alerts.follow_clock(step)
+        save_clock(components.resources.context.journal)
 
 
 async def _greet_new_nodes(components: Components) -> None:

@@ -169,7 +169,9 @@ def make_workload(
         keys=network.keys,
         tags=NodeTags(context, gossip.pool, lambda: chains.spec, assignments.evaluate_soon),
     )
-    checks = CheckManager(context, swim, network.federation.inventory, fanout, lacks_right)
+    checks = CheckManager(
+        context, swim, network.federation.inventory, fanout, lacks_right, host_services.published_containers
+    )
     host_services.ports.wanted = checks.ports
     health = partial(_health_gate, host_services, checks, fanout, name_of)
     jobs = JobManager(context, swim, router, fanout, engine, chains, health, name_of)

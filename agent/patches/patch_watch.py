@@ -40,6 +40,7 @@ from agent.process.event_log import wall_ms
 from agent.process.machine import machine
 from agent.process.system.disk_threads import write_in_order
 from agent.process.system.path_calls import call_on_path
+from agent.process.system.steady_clock import CLOCK
 from agent.process.tasks import Tasks
 from agent.process.ticker import longer_when_idle, tick
 from discovery.error_log import log_and_ignore
@@ -273,7 +274,7 @@ class PatchWatch:
         if not self._context.settings.refresh_patches:
             return gaps
         for source in last.failed_sources:
-            failing_ms = max(0, wall_ms() - source.since_ms)
+            failing_ms = max(0, wall_ms() - max(0, CLOCK.error_ms()) - source.since_ms)
             # Short outages of a mirror are normal. A source is lost only if it once worked and has failed for days.
             is_lost = source.was_fetched and failing_ms >= SOURCE_LOST_MS
             since_ms = failing_ms - SOURCE_LOST_MS if is_lost else failing_ms

@@ -1,10 +1,27 @@
-"""Validates timestamps from files and logs, which a wrong clock or a program may have set to any value. Pure."""
+"""Handles timestamps that a wrong clock or a program may have set to any value. Pure."""
 
 from __future__ import annotations
+
+from typing import NamedTuple
 
 LATEST_MS = 253_402_128_000_000
 """The latest accepted Unix time: two days before the year 10000, so `datetime` handles it in any time zone."""
 _DIGITS_MAX = 30
+STEP_MIN_MS = 30_000
+"""Smallest difference between two clocks that counts. It allows for a response that takes 10 s."""
+
+
+class ClockStep(NamedTuple):
+    """A jump of the agent's time from `at_ms`. The times that it recorded from `since_ms` on are off by `by_ms`."""
+
+    by_ms: int
+    since_ms: int
+    at_ms: int
+
+    def moved(self, ms: int) -> int:
+        """Returns a recorded time as the new clock would have shown it, so that its age stays the same."""
+        is_affected = self.since_ms <= ms <= self.at_ms + STEP_MIN_MS
+        return max(0, ms + self.by_ms) if ms and is_affected else ms
 
 
 def host_time_ms(value: object, per_second: int) -> int | None:

@@ -19,6 +19,7 @@ from agent.chain.record import FAILURE_KIND_PREFIX, Failed
 from agent.core.failure_record import FailureRecord
 from agent.core.host_metrics import displayed_disk_usage, metrics_of
 from agent.process.event_log import wall_ms
+from agent.process.system.steady_clock import CLOCK
 from agent.programs.reconciler.snapshot import Snapshot
 from discovery.member import Vitals
 from discovery.time_units import HOUR_MS
@@ -93,7 +94,9 @@ class HistoryWriter:
         self._journal.append(VITALS_KIND, {**body, "running": running, "total": total}, at_ms=at_ms)
         if self._hour != at_ms // HOUR_MS:
             self._hour = at_ms // HOUR_MS
-            self._store_hours(at_ms)
+            # A rollup under a wrong date would displace the older hours. The next one catches up.
+            if not CLOCK.has_just_jumped():
+                self._store_hours(at_ms)
             if self._hour % REPEAT_DAEMONS_EVERY_H == 0:
                 for daemon in self._daemons.values():
                     self._journal.append(DAEMON_KIND, daemon, at_ms=at_ms)

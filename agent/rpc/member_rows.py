@@ -21,7 +21,7 @@ from agent.mesh.inventory.inventory_entry import (
     evidence_text,
     may_be_suspended,
 )
-from agent.process.event_log import wall_ms
+from agent.process.system.steady_clock import steady_ms
 from discovery.directory import RemoteNode
 from discovery.host_facts import HostFacts
 from discovery.identity import id_text
@@ -156,7 +156,7 @@ class MemberRows(msgspec.Struct):
             "drain": state is State.DRAINING,
             "cordon": record.cordoned,
         }
-        now_ms = wall_ms()
+        now_ms = steady_ms()
         planned_by_op = {op: each.as_of(now_ms) for op, each in self.planned.get(record.id, {}).items()}
         for op, is_in_effect in in_effect.items():
             planned = planned_by_op.get(op)
@@ -386,7 +386,7 @@ def _pending_orders(orders: Mapping[str, Order]) -> list[Row]:
     return [
         {"id": op_id, "op": order.args.op, "by": order.by, "until_ms": order.until_ms}
         for op_id, order in orders.items()
-        if order.until_ms > wall_ms()
+        if order.until_ms > steady_ms()
     ]
 
 

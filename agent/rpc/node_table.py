@@ -13,9 +13,9 @@ from collections.abc import Iterator
 from agent.core.api.lists import Row
 from agent.mesh.federation.federation import Federation
 from agent.mesh.inventory.inventory import Inventory
-from agent.process.event_log import wall_ms
 from agent.process.home import Home
 from agent.process.machine import machine
+from agent.process.system.steady_clock import steady_ms
 from agent.rpc.member_rows import MemberRows, spawned_row
 from discovery.directory import MeshEntry, RemoteNode
 from discovery.identity import id_text
@@ -110,7 +110,7 @@ class NodeTable:
         A node may be both here and, as a dead member, in the gossip member list.
         """
         now = time.monotonic()
-        now_ms = wall_ms()
+        now_ms = steady_ms()
         return {
             id_text(entry.id): self._member_rows.missing_row(entry, now, now_ms)
             for entry in self._inventory.away()

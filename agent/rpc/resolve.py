@@ -12,7 +12,7 @@ from agent.core.api.nodes import ResolvedNode
 from agent.mesh.federation.directory_client import running_member
 from agent.mesh.inventory.inventory import Inventory
 from agent.mesh.inventory.inventory_entry import evidence_text, last_seen_ms
-from agent.process.event_log import wall_ms
+from agent.process.system.steady_clock import steady_ms
 from discovery.directory import RemoteNode
 from discovery.errors import Refused
 from discovery.host_facts import matches_host
@@ -226,7 +226,7 @@ class NodeResolver:
         Prefers an exact match, and then the most recent death. Raises Refused `unknown` if no node matches.
         """
         now = time.monotonic()
-        now_ms = wall_ms()
+        now_ms = steady_ms()
         dead = {}
         # The inventory also has the nodes that died before this node started.
         for entry in self._inventory.away():
@@ -268,7 +268,7 @@ class NodeResolver:
     def _departed_names(self) -> list[tuple[int, str]]:
         """Returns (id, name) for each former member of any mesh, in order of departure."""
         now = time.monotonic()
-        now_ms = wall_ms()
+        now_ms = steady_ms()
         own_nodes = [
             (now - (now_ms - last_seen_ms(entry)) / 1000, entry.id, entry.record.name)
             for entry in self._inventory.away()
@@ -299,7 +299,7 @@ class NodeResolver:
         if tombstone is None:
             entry = next((entry for entry in self._inventory.away() if entry.id == member_id), None)
             if entry is not None:
-                ago_s = max(0, (wall_ms() - last_seen_ms(entry)) / 1000)
+                ago_s = max(0, (steady_ms() - last_seen_ms(entry)) / 1000)
                 return Refused("gone", f"{entry.record.name}: {evidence_text(entry)}, {ago_s:.0f} s ago")
             text = self._federation.departures.describe(member_id)
             return Refused("gone", text) if text is not None else None

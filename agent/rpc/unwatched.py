@@ -42,7 +42,7 @@ from agent.core.lists.unwatched import (
 from agent.core.noisy_units import matches_any
 from agent.core.reading import READ_TIMEOUT_S
 from agent.mesh.federation.fanout import Fanout, node_fields, rows_of
-from agent.process.event_log import wall_ms
+from agent.process.system.steady_clock import steady_ms
 from agent.rpc.lists import Lists, Reports
 from discovery.swim import Swim
 
@@ -327,6 +327,6 @@ def _contact_row(contact: ListedContact, wait: ListedUnwatched | None) -> Listed
     # An attempt that both counts as sent and has an error was delivered in part.
     is_partial = contact.last_sent_at_ms == contact.last_tried_at_ms
     if wait is not None and not is_partial:
-        since_sent_ms = max(0, wall_ms() - (contact.last_sent_at_ms or 0))
+        since_sent_ms = max(0, steady_ms() - (contact.last_sent_at_ms or 0))
         return replace(row, since_ms=min(wait.since_ms or 0, since_sent_ms), lost=True)
-    return replace(row, since_ms=max(0, wall_ms() - (contact.last_tried_at_ms or contact.at_ms)))
+    return replace(row, since_ms=max(0, steady_ms() - (contact.last_tried_at_ms or contact.at_ms)))

@@ -53,6 +53,43 @@ def test_damaged_run_files_block_neither_nodes_nor_commands(fleet: Fleet) -> Non
     wait_until(lambda: set(fleet.rows(a)) == {"a", "b"}, "a sees b and answers")
 
 
+@pytest.mark.parametrize("size", [1, pytest.param(3, marks=pytest.mark.soak)])
+def test_wrong_date_erases_nothing_and_sends_nothing(fleet: Fleet, tmp_path: Path, size: int) -> None:
+    offset = tmp_path / "offset"
+    offset.write_text("+0")
+    a = fleet.agent("a")
+    a.env |= wrong_clock(offset)
+    a.start().wait("node.ready")
+    fleet.converged([a, *(fleet.agent(name, join=a).start() for name in "bc"[: size - 1])])
+    with WebSite() as site, AlertReceiver() as phone:
+        add_contact(fleet, "phone", phone)
+        apply(
+            fleet,
+            tmp_path,
+            CHECK.format(name="shop", url=site.url) + '[[check]]\nname = "job"\nheartbeat = "1h"\n',
+        )
+        wait_until(lambda: fleet.qd("heartbeat", "job", "--via", "a").returncode == 0, "the job reports")
+
+        def fail_and_mend(count: int) -> None:
+            site.statuses["/shop"] = 502
+            phone.wait("502", count=count)
+            site.statuses.clear()
+            assert "days" not in phone.wait("shop", "over", count)["message"]
+
+        fail_and_mend(1)
+        offset.write_text("+800d")
+        fail_and_mend(2)
+        a.stop()
+        offset.write_text("-800d")
+        a.start().wait("node.ready")
+        wait_until(
+            lambda: {row["state"] for row in fleet.qd_json("checks", "--via", "a")} == {"up"}, "all are up"
+        )
+        shop = fleet.qd_json("check", "shop", "--via", "a")
+        assert [each["state"] for each in shop["history"]["changes"]].count("down") == 2
+        assert shop["uptime"] < 1 and not phone.of("job")
+
+
 def kill_both_and_start_first_a_year_back(a: Agent, b: Agent) -> None:
     for agent in (a, b):
         agent.signal(signal.SIGKILL)

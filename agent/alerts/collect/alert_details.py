@@ -35,7 +35,7 @@ from agent.core.lists.unconfirmed import UNCONFIRMED
 from agent.core.safe_text import elide, shorten
 from agent.host.changes.hint import RELATED_WINDOW_MS
 from agent.host.changes.problem_start import service_failed_ms
-from agent.process.event_log import wall_ms
+from agent.process.system.steady_clock import steady_ms
 from agent.process.system.textfiles import strip_colours
 from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError
@@ -101,7 +101,7 @@ class _Lookups:
         self._node_id = node_id
         self._sources = sources
         self._ports = set(ports)
-        self._now_ms = wall_ms()
+        self._now_ms = steady_ms()
         self.checks = set(alert.checks)
         self.requests: dict[tuple[str, Query], asyncio.Future[Listing]] = {}
         """Lookups that need the same list share one request."""

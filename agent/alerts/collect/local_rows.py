@@ -12,7 +12,7 @@ from agent.core.planned_work import DEFAULT_MUTE_MS, is_planned
 from agent.jobs.job_state import Turns
 from agent.mesh.inventory.inventory import Inventory
 from agent.mesh.inventory.inventory_entry import UNTRACKED_KIND
-from agent.process.event_log import wall_ms
+from agent.process.system.steady_clock import steady_ms
 from agent.rpc.member_rows import MemberRows
 from discovery.identity import id_text
 from discovery.lifecycle import State
@@ -121,7 +121,7 @@ class LocalRows:
             if node in self._swim.members:
                 continue
             if every_row or node in gone or self._away.get(node) != entry.row_version:
-                rows[node] = self._member_rows.missing_row(entry, now, wall_ms())
+                rows[node] = self._member_rows.missing_row(entry, now, steady_ms())
                 self._note_planned(entry.record, State.DEAD)
         gone.update(self._away.keys() - entries.keys() - self._swim.members.keys())
         self._away = {node: entry.row_version for node, entry in entries.items()}
@@ -141,7 +141,7 @@ class LocalRows:
         lasted_s = time.monotonic() - work.seen_s
         if work.stage == "exiting":
             return lasted_s < EXIT_MUTED_S
-        left_ms = mute_left_ms(self._member_rows.planned.get(node, {}), wall_ms())
+        left_ms = mute_left_ms(self._member_rows.planned.get(node, {}), steady_ms())
         if work.stage == "drained" and left_ms is not None:
             return left_ms > 0
         # No operator has planned the end of an update, or of the drain that a failed update or a job leaves behind.

@@ -13,7 +13,7 @@ from agent.alerts.evaluate.match_hosts import selectable
 from agent.alerts.route.receivers import Receivers
 from agent.context.node_context import NodeContext
 from agent.core.api.alerts import AlertTestResponse
-from agent.process.event_log import wall_ms
+from agent.process.system.steady_clock import steady_ms
 from agent.spec.alert_rules import AlertRule, severity_of
 from agent.spec.route_plan import contacts_not_due
 from agent.spec.selector import Selector
@@ -31,7 +31,7 @@ async def send_rule_test(
 ) -> AlertTestResponse:
     """Sends a test for a rule. `nodes` and `checks` are what an alert of the rule could be about."""
     hosts = list(filter(Selector().matches, map(selectable, nodes)))
-    skipped = contacts_not_due(rule, hosts, checks, wall_ms())
+    skipped = contacts_not_due(rule, hosts, checks, steady_ms())
     logger.debug("test of %s: routes leave out %d of %d contacts", rule.name, len(skipped), len(rule.to))
     due = [to for to in rule.to if to not in skipped]
     notification = make_test_notification(rule.name, context.name, context.mesh)

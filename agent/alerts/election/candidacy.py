@@ -18,8 +18,8 @@ from agent.alerts.election.notifier_election import (
 )
 from agent.mesh.inventory.inventory import Inventory
 from agent.mesh.network.clock_skew import has_wrong_clock, was_set_back
-from agent.process.event_log import wall_ms
 from agent.process.shutdown import Shutdown
+from agent.process.system.steady_clock import steady_ms
 from discovery.gossip_pool import GossipPool
 from discovery.lifecycle import State
 from discovery.member import Member
@@ -81,7 +81,7 @@ class Candidacy:
         self.has_wrong_clock = is_wrong
         logger.debug("notifier election: disk unwritable: %s, clock wrong: %s", is_behind, is_wrong)
         if self._since_ms != STOPPED:  # the node that took over stays the sender
-            self._since_ms = wall_ms() - HEAD_START_MS
+            self._since_ms = steady_ms() - HEAD_START_MS
         self._read_all_members()
         self._publish()
         return True
@@ -196,7 +196,7 @@ class Candidacy:
             return False
         hosts = (member.record for member in self._pool.swim.present.values() if member.record.is_host)
         # During an upgrade, the only standby may be a host without the head start.
-        self._since_ms = wall_ms() - (HEAD_START_MS if all(map(runs_this_version, hosts)) else 0)
+        self._since_ms = steady_ms() - (HEAD_START_MS if all(map(runs_this_version, hosts)) else 0)
         self._stepped_back_s = time.monotonic()
         return self._publish()
 

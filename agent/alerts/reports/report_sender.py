@@ -29,7 +29,7 @@ from agent.chain.hlc import Position
 from agent.chain.replication.feed_server import ALERTS
 from agent.chain.replication.replicator import Replicator
 from agent.core.ops.secret_args import ReportTimes
-from agent.process.event_log import wall_ms
+from agent.process.system.steady_clock import steady_ms
 from discovery.backoff import Backoff
 from discovery.errors import Refused
 from discovery.time_units import HOUR_S
@@ -73,7 +73,7 @@ class ReportSender:
         self._name = name
         self._times = times
         self._added_ms = added_ms
-        self._made_ms = wall_ms()
+        self._made_ms = steady_ms()
         self._unwritten: list[ReportRecord] = []
         """Report records that couldn't be written to disk, and are kept in memory instead."""
         self._due_ms: int | None = None
@@ -87,7 +87,7 @@ class ReportSender:
 
     async def send_if_due(self) -> None:
         """Sends the report that is due, unless any host has claimed it."""
-        now_ms = wall_ms()
+        now_ms = steady_ms()
         self._made_ms = min(self._made_ms, now_ms)
         # A contact added in the future means a wrong clock, here or on the node that added the contact.
         begin_ms = self._added_ms if self._added_ms <= now_ms else self._made_ms
@@ -180,7 +180,7 @@ class ReportSender:
 
         Reads the stored records, because memory holds only the last day's alerts.
         """
-        now_ms = wall_ms()
+        now_ms = steady_ms()
         alerts = KnownAlerts()
         for stored in self._replicas.store.records(ALERTS):
             if stored.record.kind == alert_record.RECORD_KIND:

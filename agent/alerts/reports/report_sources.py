@@ -16,7 +16,7 @@ from agent.core.lists.patches import PATCHES
 from agent.core.lists.services import SERVICES, service_gaps, with_services
 from agent.core.lists.unwatched import UNWATCHED
 from agent.core.rights import OBSERVE
-from agent.process.event_log import wall_ms
+from agent.process.system.steady_clock import steady_ms
 from agent.rpc.lists import Lists
 from agent.views.fleet import Fleet
 from agent.views.status import STATUS_LISTS, MeshLists
@@ -55,7 +55,7 @@ class ReportSources:
         clock_values = [response.get(CLOCK_KEY) for response in others]
         clocks_ms = [value for value in clock_values if isinstance(value, int)]
         is_isolated = bool(found.missing.silent) and not others
-        return is_isolated or is_cut_off(fleet) or is_outvoted(wall_ms(), clocks_ms)
+        return is_isolated or is_cut_off(fleet) or is_outvoted(steady_ms(), clocks_ms)
 
     async def lists(self, since_ms: int) -> MeshLists:
         """Fetches a report's data: the lists of `qd status`, pending patches and images, and changes since `since_ms`."""

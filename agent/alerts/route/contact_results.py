@@ -7,7 +7,7 @@ from collections.abc import Container
 import msgspec
 
 from agent.chain.journal.journal import Journal
-from agent.process.event_log import wall_ms
+from agent.process.system.steady_clock import steady_ms
 
 FACT = "contact results"
 
@@ -36,7 +36,7 @@ class ContactResults:
 
         `in_part` means that some recipients got the message despite the error.
         """
-        now_ms = wall_ms()
+        now_ms = steady_ms()
         last = self.of(digest)
         result = ContactResult(now_ms, error, now_ms)
         if error and not in_part:

@@ -31,6 +31,7 @@ from agent.alerts.records.notice_kinds import FIRING
 from agent.alerts.records.send_attempt import SendFailure
 from agent.alerts.route.notices import name_of
 from agent.alerts.route.receivers import Receiver
+from agent.alerts.track.clock_steps import SilenceTimes, move_alerts
 from agent.alerts.track.durable_timers import DurableTimers
 from agent.alerts.track.timers import described_by
 from agent.alerts.track.tracker import METRICS_EVERY_S, PROBE_BEFORE_S, AlertTracker
@@ -40,7 +41,8 @@ from agent.chain.admin.admin_state import AdminState
 from agent.core.api.lists import Row
 from agent.core.lists.problem import DEAD, MESH_LOST
 from agent.core.suggested_commands import command_in_mesh
-from agent.process.event_log import wall_ms
+from agent.process.host_time import ClockStep
+from agent.process.system.steady_clock import CLOCK, steady_ms
 from agent.process.tasks import Tasks
 from agent.process.ticker import longer_when_idle, next_tick_at
 from discovery.errors import QuarterdeckError
@@ -56,7 +58,7 @@ CLOSE_TIMEOUT_S = 1.0
 
 
 def _now() -> Now:
-    return Now(time.monotonic(), wall_ms())
+    return Now(time.monotonic(), steady_ms())
 
 
 class AlertLoop:
@@ -77,7 +79,8 @@ class AlertLoop:
         self._rows = rows
         self._remote_rows = remote_rows
         self.tracker = AlertTracker(local_node, alerts.known_alerts, peers, alerts.start_timeouts_s)
-        self.tracker.set_admin_state(alerts.admin_state)
+        self._silence_times = SilenceTimes(CLOCK.from_system)
+        self.tracker.set_admin_state(self._silence_times.adjusted(alerts.admin_state))
         self.delivery = Delivery(self.tracker, alerts.contacts.receivers_for, local_node.name)
         self._timer_store = timer_store
         self._durable_timers: DurableTimers | None = None
@@ -112,10 +115,17 @@ class AlertLoop:
 
     def admin_changed(self, state: AdminState) -> None:
         """Applies the current silences, acknowledgements and forgotten nodes."""
+        state = self._silence_times.adjusted(state)
         if state != self.tracker.state:
             self._polls.note_change(time.monotonic())
             self.wake()
         self.tracker.set_admin_state(state)
+
+    def follow_clock(self, step: ClockStep) -> None:
+        """Moves the times of alerts and silences with a step of the steady clock."""
+        move_alerts(self.tracker.timers, step)
+        self._silence_times.move(step)
+        self.admin_changed(self._alerts.admin_state)
 
     async def run(self) -> None:
         """Runs the alert pipeline whenever the loop is woken or a timer is due, until `close` is called."""
@@ -296,17 +306,17 @@ class AlertLoop:
             alert = replace(alert, more=command_in_mesh(alert.more, self._mesh))
         is_reminder = kind == FIRING and alert.is_firing and name_of(receiver) in (alert.notified or ())
         if is_reminder:
-            alert = as_reminder(alert, self.tracker.match_of(alert).text, wall_ms())
+            alert = as_reminder(alert, self.tracker.match_of(alert).text, steady_ms())
         return alert
 
     def _format(self, message: Message) -> Notification:
         if message.is_summary:
             from agent.alerts.deliver.summary import make_summary  # late: most meshes have no routes
 
-            return make_summary([notice.alert for notice in message.notices], self._mesh, wall_ms())
+            return make_summary([notice.alert for notice in message.notices], self._mesh, steady_ms())
         items = [notice.digest_item for notice in message.notices]
         prepared = [(self._prepare_text(alert, kind, message.receiver), kind) for alert, kind in items]
-        notification = make_digest(prepared, self._mesh, wall_ms(), message.escalations)
+        notification = make_digest(prepared, self._mesh, steady_ms(), message.escalations)
         return replace(notification, severity=self.delivery.severity(message.notices[0].alert))
 
     async def _send(self, message: Message) -> None:

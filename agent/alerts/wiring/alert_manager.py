@@ -39,7 +39,8 @@ from agent.core.ops.secret_args import ReportTimes
 from agent.core.restrictions import READ_ONLY, Effect, refusal_reason
 from agent.core.rights import ADMIN
 from agent.mesh.federation.fanout import Fanout
-from agent.process.event_log import wall_ms
+from agent.process.host_time import ClockStep
+from agent.process.system.steady_clock import steady_ms
 from agent.process.tasks import Tasks
 from agent.process.ticker import longer_when_idle, tick
 from agent.programs.engine import Engine
@@ -82,6 +83,7 @@ class Loop(Protocol):
     def apply_rules(self) -> None: ...
     def apply_spec(self) -> None: ...
     def admin_changed(self, state: AdminState) -> None: ...
+    def follow_clock(self, step: ClockStep) -> None: ...
     def pending(self, shown_id: str | None = None) -> list[Row]: ...
     def waiting_contacts(self) -> dict[str, tuple[int, str]]: ...
     async def run(self) -> None: ...
@@ -229,6 +231,10 @@ class AlertManager:
                 self._update_role()
         if self._loop is not None:
             self._loop.wake()
+
+    def follow_clock(self, step: ClockStep) -> None:
+        if self._loop is not None:
+            self._loop.follow_clock(step)
 
     def chain_changed(self) -> None:
         """Reads new alert records and wakes the loop."""
@@ -417,7 +423,7 @@ class AlertManager:
     def silences(self) -> list[ActiveSilence]:
         """Returns the active silences for consoles: what each mutes, who set it, why, and until when."""
         rows: list[ActiveSilence] = []
-        now_ms = wall_ms()
+        now_ms = steady_ms()
         for silence in self.admin_state.silences.values():
             about = self._silence_label(silence.locator)
             if about and silence.until_ms > now_ms:
@@ -461,7 +467,7 @@ class AlertManager:
         for name in (*self._pings.waiting(), *self._reports.waiting()):
             contact = self._stored[name]
             result = self.contacts.result_of(contact)
-            found[name] = max(0, wall_ms() - (result.failing_since_ms or contact.at_ms)), result.error or ""
+            found[name] = max(0, steady_ms() - (result.failing_since_ms or contact.at_ms)), result.error or ""
         return found
 
     def as_of_now(self, alert: Alert, failures: Mapping[str, str]) -> dict[str, object]:
@@ -476,7 +482,7 @@ class AlertManager:
         hold = self._loop.delivery.holds.get(alert.id)
         found = self._loop.delivery.routing_fields(alert)
         found["text"] = tracker.as_of_now(alert).text
-        now = Now(time.monotonic(), wall_ms())
+        now = Now(time.monotonic(), steady_ms())
         is_in_window = tracker.mutes.window_of(alert.key, alert, now.ms) is not None
         if (alert.quiet or is_in_window) and not alert.is_closed:
             # The alert is muted (`quiet`), which takes precedence over the reason from routing.

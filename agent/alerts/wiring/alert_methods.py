@@ -35,7 +35,7 @@ from agent.core.lists.listing import Listing, Query
 from agent.core.rights import MEMBER
 from agent.core.unanswered import Unanswered
 from agent.mesh.federation.fanout import Fanout, Responses
-from agent.process.event_log import wall_ms
+from agent.process.system.steady_clock import steady_ms
 from agent.spec.alert_rules import AlertRule, needs_of, severity_of
 from agent.spec.builtin_alerts import active_rules, omitted_contact_warnings
 from agent.spec.parser import read_spec
@@ -160,7 +160,7 @@ class AlertMethods:
         With `shown_id`, returns only that alert's row, including the detail fields of `qd alerts show`.
         """
         alerts = self._alerts
-        now_ms = wall_ms()
+        now_ms = steady_ms()
         rows = []
         failures = alerts.failures()
         for alert in alerts.known_alerts.alerts.values():
@@ -192,7 +192,7 @@ class AlertMethods:
             if is_its_notifier or row["id"] not in found:
                 found[row["id"]] = row
         state = self._alerts.admin_state
-        now_ms = wall_ms()
+        now_ms = steady_ms()
         silences = silences_by_alert(state.silences.values(), now_ms)
         complete = [with_operator(row, state, silences, now_ms) for row in found.values()]
         return [

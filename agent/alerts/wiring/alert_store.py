@@ -14,7 +14,7 @@ from agent.chain.replication.feed_server import ALERTS, Peer
 from agent.core.api.alerts import OWN_ALERTS, OwnAlertsRequest
 from agent.core.api.lists import Row
 from agent.mesh.federation.fanout import Fanout, rows_of
-from agent.process.event_log import wall_ms
+from agent.process.system.steady_clock import CLOCK, steady_ms
 from agent.process.tasks import Tasks
 from agent.programs.node_chains import NodeChains
 from discovery.bounded_dict import BoundedDict
@@ -71,11 +71,12 @@ class AlertStore:
                     except RemoteError:
                         logger.debug("skipping an alert record with an invalid timestamp")
                         continue
+                    stamp = stamp._replace(wall_ms=CLOCK.from_system(stamp.wall_ms))
                     self._known_alerts.apply(
                         Position(*stamp, node_id(feed.writer), stored.record.id), stored.record.body
                     )
             self._read_ids[feed.writer] = feed.head.id
-        self._known_alerts.prune(wall_ms())
+        self._known_alerts.prune(steady_ms())
 
     async def commit(self, alerts: Iterable[Alert]) -> None:
         """Writes alert records to the replicated log.

@@ -22,7 +22,7 @@ from agent.core.api.lists import OwnExtras
 from agent.core.lists.contacts import CLOCK_KEY, CONTACTS, GAP, ListedContact
 from agent.core.lists.listing import Listing, Query, Report
 from agent.mesh.federation.fanout import Fanout
-from agent.process.event_log import wall_ms
+from agent.process.system.steady_clock import steady_ms
 from agent.rpc.lists import Lists
 from agent.secrets.secret_store import may_hold_secrets
 from discovery.errors import Refused
@@ -80,7 +80,7 @@ class ContactMethods:
         """Returns the contacts whose URL this node holds, with its own results, and a note on each URL that can't
         work."""
         held = [name for name, each in self._store.contacts.items() if self._store.has(each)]
-        clock: OwnExtras = {CLOCK_KEY: None if self._alerts.has_wrong_clock else wall_ms()}
+        clock: OwnExtras = {CLOCK_KEY: None if self._alerts.has_wrong_clock else steady_ms()}
         return Report([self._row(name) for name in held], self._alerts.contacts.bad_lines(), more=clock)
 
     async def contacts(self, query: Query) -> Listing[ListedContact]:

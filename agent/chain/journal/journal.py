@@ -22,6 +22,7 @@ from agent.chain.journal.journal_tables import Statement
 from agent.chain.journal.journal_writer import Change
 from agent.process.system.disk_reserve import DiskReserve
 from agent.process.system.disk_threads import refuse_if_stalled, write_in_order
+from agent.process.system.steady_clock import retention
 from discovery.error_log import log_and_ignore
 from discovery.errors import Refused
 from discovery.time_units import DAY_MS
@@ -230,7 +231,9 @@ class Journal(JournalLog):
         row = (op_id, content, verb, target, operator, at_ms)
         statements: list[Statement] = [(journal_tables.INSERT_OP, row)]
         if (self._head.id + 1) % OP_CLEANUP_EVERY_RECORDS == 0:
-            statements += journal_tables.prune_ops(at_ms, OP_RETENTION_MS, OPS_MAX, OP_MIN_RETENTION_MS)
+            statements += journal_tables.prune_ops(
+                at_ms, retention(OP_RETENTION_MS), OPS_MAX, OP_MIN_RETENTION_MS
+            )
 
         try:
             await self._write(Change(records=records, statements=statements, durable=True))

@@ -34,6 +34,7 @@ from agent.chain.verify import (
     RecordRun,
 )
 from agent.process.system.disk_threads import refuse_if_stalled
+from agent.process.system.steady_clock import retention
 from discovery.error_log import log_and_ignore
 from discovery.errors import Refused
 
@@ -125,7 +126,8 @@ class FeedStore(FeedWriter):
         The newest record of each feed is retained. `floor` has the highest number that may be deleted for each
         writer, from the last checkpoint. Without `floor`, nothing is deleted from the admin chain.
         """
-        return await self._jobs.run(lambda: self._retain(chain, keep_bytes, keep_ms, floor), False)
+        age_ms = retention(keep_ms)
+        return await self._jobs.run(lambda: self._retain(chain, keep_bytes, age_ms, floor), False)
 
     async def drop(self, chain: str, *, own: bool = False) -> None:
         """Deletes the local replica of a chain.

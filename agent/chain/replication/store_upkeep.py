@@ -9,6 +9,7 @@ from collections.abc import Callable, Container
 from agent.chain.replication.feed_server import ALERTS, JOBS
 from agent.chain.replication.feed_store import FeedStore
 from agent.chain.verify import NODE_CHAIN
+from agent.process.system.steady_clock import retention
 from discovery.time_units import DAY_MS, DAY_S, HOUR_S
 
 logger = logging.getLogger(__name__)
@@ -76,7 +77,7 @@ class StoreUpkeep:
         bytes_left = JOURNALS_MAX_BYTES
         expired = set()
         for chain in sorted(ages_ms, key=ages_ms.__getitem__):
-            is_old = ages_ms[chain] > keep_ms
+            is_old = ages_ms[chain] > retention(keep_ms)
             if is_old and not any(feed.node in self._members() for feed in store.feeds(chain)):
                 if ages_ms[chain] > keep_ms + DAY_MS and store.pub not in store.feeds_by_writer(chain):
                     logger.debug("chain %s: deleting the expired journal of a former member", chain)

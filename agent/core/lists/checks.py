@@ -356,7 +356,7 @@ def _state_problem(check: ListedCheck, base: Problem) -> Problem:
     if check.fault is not None and check.fault.step == TLS and _has_expired(check):
         causes = _certificate_causes(check)  # one notification covers the expiry and the outage
     reason = check.reason or ""
-    description = reason if reason.startswith(check.state) else with_reason(check.state, reason)
+    description = reason if reason.startswith(check.state) else with_reason(base.status, reason)
     are_hosts_absent = all(host.absent for host in check.hosts)
     is_heartbeat = check.kind == "heartbeat"
     every_ms = check.every_ms or 0

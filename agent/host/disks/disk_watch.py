@@ -33,10 +33,10 @@ from agent.host.disks.space import Space, round_up
 from agent.host.disks.space_probes import ProbeResult, SpaceProbes, Unknown
 from agent.host.disks.thin_pools import active_thin_pools
 from agent.host.sysfs import is_own_device
-from agent.process.event_log import wall_ms
 from agent.process.process_id import boot_id
 from agent.process.system.mounts import read_table
 from agent.process.system.path_calls import call_on_path
+from agent.process.system.steady_clock import steady_ms
 from agent.process.tasks import Tasks
 from agent.process.ticker import tick
 from discovery.errors import Refused
@@ -152,7 +152,7 @@ class DiskWatch:
             logger.debug("refusing to list the disks: the first poll hasn't finished")
             raise Refused("busy", "the file systems have not responded yet; try again")
 
-        now_ms = wall_ms()
+        now_ms = steady_ms()
         listed = [disk for disk in self.disks if disk.row.state != OK or disk.row.errors or not query.brief]
         machine = self._machine() if listed else None
         stale_ms = {reading.source: reading.ago_ms for reading in self._readings.values()}
@@ -272,7 +272,7 @@ class DiskWatch:
         evaluated = []
         writable = (self._fstab.value or FstabMounts()).writable
         log = self._kernel()
-        now_ms = wall_ms()
+        now_ms = steady_ms()
 
         for file_system, result in results:
             key = os_text(f"{file_system.device} {file_system.path}")

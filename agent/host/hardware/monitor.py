@@ -31,12 +31,12 @@ from agent.host.hardware.indicators import (
     traffic_of,
 )
 from agent.host.hardware.readings import Device, Hardware, HardwareRequest, is_sleep_reason
-from agent.process.event_log import wall_ms
 from agent.process.process_id import boot_id
 from agent.process.reader import Reader, ReaderFailed
 from agent.process.system.disk_threads import run_on_disk
 from agent.process.system.path_calls import call_on_path, which
 from agent.process.system.small_files import write_file
+from agent.process.system.steady_clock import CLOCK, steady_ms
 from agent.process.tasks import Tasks
 from agent.process.ticker import tick
 from discovery.error_log import log_and_ignore
@@ -117,7 +117,7 @@ class HardwareMonitor:
         self._lock = asyncio.Lock()
         self._requested_reading: asyncio.Task[None] | None = None
         self._drives_read_at = NEVER
-        self._started_ms = wall_ms()
+        self._started_ms = steady_ms()
         self._summary = ""
         self._is_enabled = asyncio.Event()
         if "*" not in self._ignored:
@@ -236,7 +236,7 @@ class HardwareMonitor:
             await asyncio.wait([reading], timeout=HARDWARE_TIMEOUT_S if query.refresh else RESPONSE_WAIT_S)
             if not reading.done() and (query.refresh or self._hardware.tried_at == NEVER):
                 unread.append(UnreadSource("hardware", "its hardware is still being read; try again"))
-        now_ms = wall_ms()
+        now_ms = steady_ms()
         machine = self._machine()
         rows = [
             ListedHardware(
@@ -268,7 +268,7 @@ class HardwareMonitor:
 
         Drives that were skipped so that they can sleep aren't included.
         """
-        now_ms = wall_ms()
+        now_ms = steady_ms()
         gaps = [*self._hardware.unread(), *self._indicators.unread()]
         # A drive is expected to respond if it has reported a SMART status before or, if it is gone, was in use.
         expected_drives = {
@@ -327,9 +327,11 @@ class HardwareMonitor:
             last = self._latest
             errors = [] if drives == "none" else self._new_errors()
             root = os.fspath(self._root)
+            errors = [replace(each, at_ms=CLOCK.from_system(each.at_ms)) for each in errors]
             request = HardwareRequest(
                 drives, last.known, list(busy), self._ignored, root, last.past, errors, self._drive_types
             )
+            request = replace(request, clock_error_ms=CLOCK.error_ms())
             logger.debug("reading the hardware (drives: %s, new I/O errors: %s)", drives, len(errors))
             try:
                 hardware = await READER.run(request, HARDWARE_TIMEOUT_S)
@@ -358,8 +360,8 @@ class HardwareMonitor:
             # Store the position in the kernel log, so that no I/O error is counted twice.
             log_id = _log_id(self._kernel())
             log_read = (log_id, max(each.number for each in errors)) if errors else last.log_read
-            devices = with_repairs([*hardware.devices, *timed_out], last.devices, wall_ms())
-            devices = with_since(devices, last.devices, wall_ms())
+            devices = with_repairs([*hardware.devices, *timed_out], last.devices, steady_ms())
+            devices = with_since(devices, last.devices, steady_ms())
             hardware = self._without_ignored(replace(hardware, devices=devices, late=[], log_read=log_read))
 
             self._hardware.succeed(hardware)

@@ -91,7 +91,7 @@ def _evaluate_sensor(name: str, celsius: float, limit_files: Iterable[Path]) -> 
 def read_host(request: HardwareRequest) -> Hardware:
     """Returns the health of arrays, pools and sensors, and of the drives that the request selects."""
     root = Path(request.root)
-    now_ms = time.time_ns() // 1_000_000
+    now_ms = time.time_ns() // 1_000_000 - request.clock_error_ms
     deadline = time.monotonic() + TIMEOUT_S
     counts = MemberCounts(request.past.counts, now_ms)
     arrays = dict(request.past.arrays)

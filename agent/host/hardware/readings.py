@@ -157,6 +157,8 @@ class HardwareRequest(msgspec.Struct, frozen=True):
     errors: list[DiskError] = []
     """Disk errors that the kernel has logged since the drives were last read."""
     drive_types: tuple[str, ...] = ()
+    clock_error_ms: int = 0
+    """How far the system clock is ahead of the agent's steady time, which dates the readings."""
 
 
 class Hardware(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -16,7 +16,7 @@ from agent.mesh.federation.mesh_watch import MeshWatch
 from agent.mesh.federation.node_backbone import NodeBackbone
 from agent.mesh.federation.publisher_candidates import PublisherCandidates
 from agent.mesh.federation.watch_table import MeshState, WatchedMesh
-from agent.process.event_log import wall_ms
+from agent.process.system.steady_clock import steady_ms
 from discovery.directory import Directory, MeshEntry
 from discovery.identity import Identity, id_text
 from discovery.lease import Lease
@@ -210,7 +210,7 @@ class MeshRows:
             "hosts": hosts,
             "cpu": None,
             "mem": None,
-            "age_ms": max(0, wall_ms() - entry.seen_ms),
+            "age_ms": max(0, steady_ms() - entry.seen_ms),
             "home": summary.mesh_pub in self._federation.authorized_meshes.home_meshes(),
             "pub": pub_fingerprint(summary.mesh_pub),
             "impostors": self._impostors(entry.name) or source.impostors or [],

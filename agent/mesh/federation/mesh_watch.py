@@ -13,7 +13,7 @@ from agent.context.node_context import NodeContext
 from agent.mesh.federation.host_report import EMPTY_REPORT
 from agent.mesh.federation.watch_sync import WatchSync
 from agent.mesh.federation.watch_table import MeshState, WatchedMesh, WatchTable
-from agent.process.event_log import wall_ms
+from agent.process.system.steady_clock import steady_ms
 from discovery.directory import MeshEntry
 from discovery.member import Addr, Member
 
@@ -48,11 +48,11 @@ class MeshWatch:
                     "%s is unreadable, and has to come from another member: %s", key, type(error).__name__
                 )
                 continue
-            self.table.merge(entry, time.monotonic(), wall_ms())
+            self.table.merge(entry, time.monotonic(), steady_ms())
         self.table.to_store.clear()
 
     def state(self, name: str) -> MeshState:
-        return self.table.state(name, time.monotonic(), wall_ms())
+        return self.table.state(name, time.monotonic(), steady_ms())
 
     def addrs(self) -> list[Addr]:
         """Returns the last known addresses of the monitored meshes, except meshes that have no hosts left."""
@@ -69,7 +69,7 @@ class MeshWatch:
         sighting = WatchedMesh(
             summary=listing.summary,
             hosts=listing.summary.hosts or EMPTY_REPORT,
-            seen_ms=max(0, wall_ms() - round(listing.silent_s(time.monotonic()) * 1000)),
+            seen_ms=max(0, steady_ms() - round(listing.silent_s(time.monotonic()) * 1000)),
             via_gateway=has_gateway or from_gateway,
         )
         self.table.observe(sighting, listing.made_at)

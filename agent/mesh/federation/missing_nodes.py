@@ -17,7 +17,7 @@ from math import inf
 import msgspec
 
 from agent.mesh.inventory.inventory_entry import UNTRACKED_KIND, Entry, away_member
-from agent.process.event_log import wall_ms
+from agent.process.system.steady_clock import steady_ms
 from discovery.directory import (
     Directory,
     MeshEntry,
@@ -44,7 +44,7 @@ LISTED_WITHIN_S = 5.0
 
 def from_inventory(entry: Entry) -> RemoteNode:
     """Converts the inventory entry of an absent node to the form that is sent to other meshes."""
-    member = away_member(entry, time.monotonic(), wall_ms())
+    member = away_member(entry, time.monotonic(), steady_ms())
     gone = entry.known.gone
     card = entry.card
     return RemoteNode(

@@ -11,7 +11,7 @@ from agent.mesh.federation.host_report import (
 )
 from agent.mesh.inventory.inventory import Inventory
 from agent.mesh.inventory.inventory_entry import is_expected_away
-from agent.process.event_log import wall_ms
+from agent.process.system.steady_clock import steady_ms
 from discovery.identity import id_text
 from discovery.member import Record
 from discovery.summary import HostReport
@@ -30,7 +30,7 @@ def report_hosts(swim: Swim, inventory: Inventory, admin: AdminState, *, leaving
         # This console or workstation hasn't reached a host since it started, so its inventory may be outdated.
         return EMPTY_REPORT
 
-    now_ms = wall_ms()
+    now_ms = steady_ms()
     away = [entry for entry in inventory.away() if entry.record.is_host]
     grace_periods = [seconds_until(inventory.dead_from_ms(entry), now_ms) for entry in away]
     if own.is_host and leaving:

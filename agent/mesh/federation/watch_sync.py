@@ -17,7 +17,7 @@ import msgspec
 
 from agent.core.api.federation import WATCHED_MESHES
 from agent.mesh.federation.watch_table import WATCHED_MAX, Natural, WatchedMesh, WatchTable
-from agent.process.event_log import wall_ms
+from agent.process.system.steady_clock import steady_ms
 from agent.process.tasks import PEER_ERRORS, Tasks
 from discovery.directory.node_entry import is_ip
 from discovery.errors import QuarterdeckError, RemoteError
@@ -75,7 +75,7 @@ class WatchSync:
         entries = [entry for name, entry in self._table.entries.items() if names is None or name in names]
         if not self._swim.local.record.is_host:
             entries = []  # What an operator's machine can reach says nothing about the hosts.
-        return msgspec.msgpack.encode(WatchUpdate(wall_ms(), entries, wants_reply))
+        return msgspec.msgpack.encode(WatchUpdate(steady_ms(), entries, wants_reply))
 
     def merge(self, body: object) -> WatchUpdate:
         """Merges a member's serialized entries into the table of monitored meshes.
@@ -88,7 +88,7 @@ class WatchSync:
             update = msgspec.msgpack.decode(body, type=WatchUpdate)
         except (msgspec.MsgspecError, ValueError) as error:
             raise RemoteError(f"invalid list of watched meshes: {error}") from error
-        now_ms = wall_ms()
+        now_ms = steady_ms()
         for entry in filter(self._is_valid, update.entries):
             age_ms = max(0, update.now_ms - entry.seen_ms)
             local_entry = msgspec.structs.replace(entry, seen_ms=max(0, now_ms - age_ms))

@@ -43,10 +43,10 @@ from agent.mesh.inventory.inventory_entry import (
     sign_card,
     with_dead_flag,
 )
-from agent.process.event_log import wall_ms
 from agent.process.home.own_keys import key_fingerprint
 from agent.process.machine import machine
 from agent.process.system.os_info import host_facts
+from agent.process.system.steady_clock import steady_ms
 from discovery import versions
 from discovery.bounded_dict import BoundedDict
 from discovery.error_log import log_and_ignore
@@ -205,7 +205,7 @@ class Inventory:
             return False
         if stored is not None and stored.record.incarnation >= member.record.incarnation:
             return False
-        known = KnownNode(member.signed, wall_ms(), None, stored.known.card if stored is not None else None)
+        known = KnownNode(member.signed, steady_ms(), None, stored.known.card if stored is not None else None)
         self._store(Entry(known, member.record, stored.card if stored is not None else None))
         return True
 
@@ -215,7 +215,7 @@ class Inventory:
             return
         stored = self._entries.get(member.id)
         names = [self._name_of(node) for node in by][:NAMES_MAX]
-        at_ms = wall_ms() - round((time.monotonic() - member.last_seen) * 1000)
+        at_ms = steady_ms() - round((time.monotonic() - member.last_seen) * 1000)
         met_ms = stored.known.met_ms if stored is not None else at_ms
         card = stored.known.card if stored is not None else None
         known = KnownNode(member.signed, met_ms, DepartedNode(evidence, max(0, at_ms), names), card)
@@ -282,7 +282,7 @@ class Inventory:
     def _check_dead(self) -> None:
         """Reports the absent nodes that have become overdue since the last check, and schedules the next check."""
         self._timer = None
-        now_ms = wall_ms()
+        now_ms = steady_ms()
         last_ms = self._checked_ms
         self._checked_ms = now_ms
         overdue = []
@@ -346,7 +346,7 @@ class Inventory:
         if self._expected and time.monotonic() >= self._settled_at:
             self._mark_missing()
         if self._away is None:
-            now_ms = wall_ms()
+            now_ms = steady_ms()
             self._away = [
                 with_dead_flag(entry, now_ms, self._host_start_ms)
                 for entry in away_entries(self.all_entries(), self._present_ids(), self._ended)

@@ -25,7 +25,7 @@ from agent.mesh.inventory.api import (
 )
 from agent.mesh.inventory.inventory import Inventory
 from agent.mesh.inventory.inventory_entry import Entry
-from agent.process.event_log import wall_ms
+from agent.process.system.steady_clock import steady_ms
 from agent.process.tasks import PEER_ERRORS, Tasks
 from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError, RemoteError
@@ -163,7 +163,7 @@ class InventorySync:
                 member = self._swim.members.get(node)
                 if member is None:
                     return
-                request = InventoryMessage(wall_ms(), [], inventory.entry_versions())
+                request = InventoryMessage(steady_ms(), [], inventory.entry_versions())
                 response = await self._call(member, INVENTORY, request, CALL_TIMEOUT_S)
                 if not isinstance(response, InventoryMessage):
                     return
@@ -190,10 +190,10 @@ class InventorySync:
 
     def _message(self, entries: list[Entry]) -> InventoryMessage:
         ages = self._inventory.card_age_ms
-        return InventoryMessage(wall_ms(), [(entry.known, ages(entry.id)) for entry in entries])
+        return InventoryMessage(steady_ms(), [(entry.known, ages(entry.id)) for entry in entries])
 
     def _merge(self, message: InventoryMessage) -> None:
-        ahead_ms = message.now_ms - wall_ms()
+        ahead_ms = message.now_ms - steady_ms()
         for known, card_age_ms in message.entries:
             with log_and_ignore(logger, "merging an inventory entry", RemoteError):
                 self._inventory.merge_entry(known, ahead_ms, card_age_ms)

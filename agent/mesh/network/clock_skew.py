@@ -2,7 +2,7 @@
 
 Members send their time in each periodic state exchange (push/pull). The protocol doesn't need synchronized clocks, but
 users compare the timestamps of logs and events. A node reports its own skew in its member record, because that record
-also reaches other meshes.
+also reaches other meshes. The comparison also confirms or corrects the node's steady clock.
 """
 
 from __future__ import annotations
@@ -11,15 +11,15 @@ import logging
 from collections.abc import Callable, Collection
 
 from agent.process.event_log import wall_ms
+from agent.process.host_time import STEP_MIN_MS
 from agent.process.system.boottime import boottime_s
+from agent.process.system.steady_clock import CLOCK
 from discovery.swim import Swim
 from discovery.time_units import DAY_MS
 
 logger = logging.getLogger(__name__)
 
 
-SKEW_MIN_MS = 30_000
-"""Minimum clock difference that is reported. It allows for a push/pull response that takes 10 s."""
 SKEW_CHANGE_MIN_MS = 10_000
 """Minimum change in the skew that updates an existing report."""
 DIFFERENCE_MAX_MS = 100 * 366 * DAY_MS
@@ -45,8 +45,8 @@ class ClockSkew:
         self._start_ms = start_ms
         self._present = present
         self._on_change = on_change
-        self._clocks: dict[int, int] = {}
-        """Each member's wall clock minus this host's uptime, by node id.
+        self._clocks: dict[int, int | None] = {}
+        """Each member's wall clock minus this host's uptime, by node id. None for a member that doubts its clock.
 
         These offsets don't depend on the local wall clock.
         """
@@ -55,10 +55,10 @@ class ClockSkew:
     def sync_note(self) -> int | None:
         """Returns this host's Unix time in ms, for another member to compare with its own clock.
 
-        Returns None if this host's clock was set back and there is at most one other member. Without a third clock to
-        compare, that member would wrongly conclude that its own clock is ahead.
+        Returns None while the system clock differs from the steady clock, and if it was set back and there is at most
+        one other member. Without a third clock, that member would wrongly conclude that its own clock is ahead.
         """
-        if was_set_back(self._start_ms) and len(self._present()) < 2:
+        if CLOCK.error_ms() or (was_set_back(self._start_ms) and len(self._present()) < 2):
             return None
         return wall_ms()
 
@@ -68,17 +68,22 @@ class ClockSkew:
         `act` is True if the time arrived in a response. A time in a request is ignored: it may be outdated, because the
         request may have waited for a connection.
         """
-        if type(note) is not int or abs(note - wall_ms()) > DIFFERENCE_MAX_MS or not act:
+        if not act:
             return
         present = self._present()
         boot_ms = round(boottime_s() * 1000)
         self._clocks = {other: ms for other, ms in self._clocks.items() if other in present}
+        if type(note) is not int or abs(note - wall_ms()) > DIFFERENCE_MAX_MS:
+            self._clocks[node] = None
+            return
         self._clocks[node] = note - boot_ms
+        others_ms = [ms for ms in self._clocks.values() if ms is not None]
+        self._inform_steady_clock(note, sum(abs(boot_ms + ms - note) < STEP_MIN_MS for ms in others_ms))
         if len(self._clocks) < min(2, len(present)):
             return  # A third clock is needed to decide which of two is wrong.
 
         own_ms = wall_ms() - boot_ms
-        clocks = sorted((own_ms, *self._clocks.values()))
+        clocks = sorted((own_ms, *others_ms))
         # With an even count, the lower median blames the clock that is ahead, unless this clock is known to be behind.
         if was_set_back(self._start_ms):
             median_ms = clocks[len(clocks) // 2]
@@ -88,16 +93,30 @@ class ClockSkew:
 
         if self._reported_ms and abs(ahead_ms - self._reported_ms) < SKEW_CHANGE_MIN_MS:
             return
-        skew_ms = ahead_ms if abs(ahead_ms) >= SKEW_MIN_MS else 0
+        skew_ms = ahead_ms if abs(ahead_ms) >= STEP_MIN_MS else 0
         if skew_ms != self._reported_ms:
             logger.debug("the clock skew is now %s ms", skew_ms)
             self._reported_ms = skew_ms
             self._on_change(skew_text(skew_ms))
 
+    def _inform_steady_clock(self, time_ms: int, votes: int) -> None:
+        """Confirms or corrects the steady clock if most hosts agree on a time. `votes` counts the other hosts that do."""
+        half = (len(self._clocks) + 1) / 2
+        difference_ms = abs(time_ms - CLOCK.now_ms())
+        if difference_ms < STEP_MIN_MS:
+            if votes + 1 > half:
+                CLOCK.confirm()
+        elif abs(time_ms - wall_ms()) < STEP_MIN_MS:
+            if votes + 1 > half:
+                CLOCK.correct(wall_ms())
+        # The margin keeps a clock that is just beyond the limit from being corrected over and over.
+        elif difference_ms >= 2 * STEP_MIN_MS and votes + CLOCK.is_estimate > half:
+            CLOCK.correct(time_ms)
+
 
 def was_set_back(start_ms: int) -> bool:
     """Returns True if the wall clock is well before the agent's start time, which means that it was set back."""
-    return wall_ms() < start_ms - SKEW_MIN_MS
+    return wall_ms() < start_ms - STEP_MIN_MS
 
 
 def has_wrong_clock(swim: Swim, start_ms: int, running_s: float) -> bool:

@@ -16,7 +16,7 @@ import time
 from collections.abc import Iterable, Mapping
 
 from agent.chain.journal.journal import Journal
-from agent.process.event_log import wall_ms
+from agent.process.system.steady_clock import steady_ms
 from discovery.error_log import log_and_ignore
 from discovery.errors import Refused
 from discovery.member import Addr
@@ -87,7 +87,7 @@ class PeerCache:
         if self._pending_write is not None:
             self._pending_write.cancel()
             self._pending_write = None
-        now_s = wall_ms() // 1000
+        now_s = steady_ms() // 1000
         members = [member for member in swim.members.values() if member.present]
         # One address per running member, preferably the one that last worked.
         present = [member.addr or member.record.addrs[0] for member in members if member.record.addrs]

@@ -22,6 +22,7 @@ from pathlib import Path
 import msgspec
 
 from agent.process.system.small_files import TEMPORARY_SUFFIX, sync_folder, write_file
+from agent.process.system.steady_clock import retention
 from agent.programs.copies import disk_errors
 from agent.programs.copies.chunks import (
     CHUNK_BYTES,
@@ -328,7 +329,7 @@ class BlobStore:
     def delete_abandoned(self, now_s: float) -> None:
         """Deletes partial and quarantined files that haven't changed for ABANDONED_S. May raise OSError."""
         for path in (*self.folder.glob("parts/*"), *self.folder.glob("quarantine/*")):
-            if now_s - path.stat().st_ctime > ABANDONED_S:
+            if now_s - path.stat().st_ctime > retention(ABANDONED_S):
                 path.unlink()
 
     def _delete_unnamed(self) -> None:

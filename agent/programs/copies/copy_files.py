@@ -13,6 +13,7 @@ import time
 from pathlib import Path
 
 from agent.process.system.small_files import write_file
+from agent.process.system.steady_clock import retention
 from agent.programs.copies.disk_errors import disk_refusal, free_bytes
 from discovery.errors import Refused, RemoteError
 from discovery.identity import id_text
@@ -129,6 +130,6 @@ class CopyFiles:
         total = 0
         for changed_at, size, folder in sorted(by_age, reverse=True):
             total += size
-            if total > TOTAL_MAX_BYTES or time.time() - changed_at > RETENTION_S:
+            if total > TOTAL_MAX_BYTES or time.time() - changed_at > retention(RETENTION_S):
                 logger.debug("deleting the backups of node %s", folder.name)
                 shutil.rmtree(folder)

@@ -18,6 +18,7 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from agent.process.system.small_files import write_file
+from agent.process.system.steady_clock import retention
 from agent.programs.copies.copy_files import FREE_MIN_BYTES
 from agent.programs.copies.disk_errors import disk_refusal, free_bytes
 from agent.programs.copies.snapshot_version import SnapshotVersion
@@ -102,7 +103,7 @@ class SnapshotFiles:
         for path in self._folder.iterdir():
             if path.name in moving:
                 os.utime(path)
-            elif path.name in staying or time.time() - path.stat().st_mtime > RETENTION_S:
+            elif path.name in staying or time.time() - path.stat().st_mtime > retention(RETENTION_S):
                 path.unlink(missing_ok=True)
 
     def delete_all(self) -> None:

@@ -17,6 +17,7 @@ from agent.core.rights import COMMAND_LOG_PREFIX
 from agent.process.masking import Source, mask
 from agent.process.system.disk_threads import write_later
 from agent.process.system.small_files import write_file
+from agent.process.system.steady_clock import retention
 from discovery.error_log import log_and_ignore
 from discovery.text import clean
 from discovery.time_units import DAY_S
@@ -67,5 +68,5 @@ def delete_old(node_folder: Path) -> None:
     with contextlib.suppress(OSError):
         files = sorted((entry.stat().st_mtime, entry.path) for entry in os.scandir(node_folder / FOLDER))
         for index, (written_s, path) in enumerate(files):
-            if index < len(files) - COMMANDS_MAX or time.time() - written_s > RETENTION_S:
+            if index < len(files) - COMMANDS_MAX or time.time() - written_s > retention(RETENTION_S):
                 os.unlink(path)  # noqa: PTH108

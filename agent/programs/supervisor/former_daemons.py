@@ -13,6 +13,7 @@ import time
 from collections.abc import Collection
 from pathlib import Path
 
+from agent.process.system.steady_clock import retention
 from discovery.error_log import log_and_ignore
 from discovery.time_units import DAY_S
 
@@ -45,7 +46,7 @@ def delete_former(folder: Path, present: Collection[str], logs_max_bytes: int = 
 
     total = 0
     for left_at_s, daemon in sorted(former, reverse=True):
-        if time.time() - left_at_s > RETENTION_S:
+        if time.time() - left_at_s > retention(RETENTION_S):
             shutil.rmtree(daemon, ignore_errors=True)
             continue
         with log_and_ignore(logger, "deleting a removed daemon's logs", OSError):

@@ -91,7 +91,7 @@ def test_checks_learn_of_new_hosts_together_and_after_a_pause(tmp_path: Path, mo
         async with fake_mesh(tmp_path, LARGE) as there:
             inventory = there.node.network.federation.inventory
             checks = check_loop.CheckLoop(
-                there.node.resources.context, there.swim, inventory, None, lambda node: False
+                there.node.resources.context, there.swim, inventory, None, lambda node: False, None
             )
             await checks.close()  # the test takes the turns
             began, pause_s = check_loop.now(), 10 * there.swim.slowness

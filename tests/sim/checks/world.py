@@ -101,23 +101,24 @@ class World:
 
     def start(self, *names: str) -> None:
         for machine in (self.machines[name] for name in names or self.machines):
-            machine.node, machine.seen = CheckNode(machine.key, self.now.ms), ()
+            now = self.now_of(machine)
+            machine.node, machine.seen = CheckNode(machine.key, now.ms), ()
             machine.incarnation += 1
-            machine.node.restore(msgspec.msgpack.decode(machine.disk, type=Stored), self.now)
-            machine.node.set_checks(self.checks, self.now)
+            machine.node.restore(msgspec.msgpack.decode(machine.disk, type=Stored), now)
+            machine.node.set_checks(self.checks, now)
 
     def apply(self, *checks: CheckSpec) -> None:
         self.checks = list(checks)
         for machine in self.running():
             assert machine.node is not None
-            machine.node.set_checks(checks, self.now)
+            machine.node.set_checks(checks, self.now_of(machine))
             machine.next_s = 0.0
 
     def kill(self, name: str) -> None:
         """Ends an agent. Its disk has what an agent writes when a state changes."""
         machine = self.machines[name]
         assert machine.node is not None
-        machine.disk = msgspec.msgpack.encode(machine.node.stored(whole=True, now=self.now))
+        machine.disk = msgspec.msgpack.encode(machine.node.stored(whole=True, now=self.now_of(machine)))
         machine.node = None
 
     def run(self, seconds: float, each_step: Callable[[], object] = lambda: None) -> None:
@@ -142,7 +143,7 @@ class World:
         for other in self.running():
             if other.key in aggregator.node.outages.unconfirmed_hosts() and self._reaches(aggregator, other):
                 aggregator.node.outages.record_response(other.key, self.now_s)
-        return {row.name: row for row in aggregator.node.rows(query or Query(), self.now)}
+        return {row.name: row for row in aggregator.node.rows(query or Query(), self.now_of(aggregator))}
 
     def cut_off_hosts(self, aggregator: Machine | None = None) -> list[str]:
         """Returns the hosts whose line an aggregator reports as down."""
@@ -191,7 +192,7 @@ class World:
                 for each, (present, incarnation) in zip(self.machines.values(), seen, strict=True)
                 if incarnation
             ]
-            me.node.set_hosts(hosts, self.now)
+            me.node.set_hosts(hosts, self.now_of(me))
 
     def _later(self, machine: Machine, delay_s: float, action: Callable[[], None]) -> None:
         """Has something happen in the agent that runs now, unless that has ended by then."""
@@ -207,7 +208,7 @@ class World:
     def _turn(self, me: Machine) -> None:
         if (node := me.node) is None or self.now_s < me.next_s:
             return
-        work = node.turn(self.now)
+        work = node.turn(self.now_of(me))
         me.next_s = work.next_s
         self.check_events += work.events
         for target in work.probes:
@@ -220,7 +221,7 @@ class World:
             self._later(me, 0.0, partial(node.finish_command, check, outcome, self.now_s))
         if work.names is not None:
             found = {name: tuple(filter(None, [self._resolve(me, name)])) for name in work.names}
-            self._later(me, 0.0, lambda: node.finish_lookup([f"{me.address}/24"], found, self.now))
+            self._later(me, 0.0, lambda: node.finish_lookup([f"{me.address}/24"], found, self.now_of(me)))
         if work.witness:
             answers = any(
                 is_public(m.address) and m is not me and self._reaches(me, m) for m in self.running()
@@ -261,5 +262,5 @@ class World:
         if arrives and (node := to.node) is not None:
             copy = msgspec.msgpack.decode(msgspec.msgpack.encode(update), type=Update)
             for delay_s in (0.0, 3.0)[: 1 + (self.rng.random() < self.loss)]:  # a request may come twice
-                self._later(to, delay_s, lambda: node.receive(me.key, copy, self.now))
+                self._later(to, delay_s, lambda: node.receive(me.key, copy, self.now_of(to)))
         self._later(me, 0.0 if arrives else 1.0, lambda: outbox.sent(arrives, self.now_s))

@@ -19,8 +19,9 @@ from agent.mesh.network.probe.certificates import Lifetime
 from agent.mesh.network.probe.connection import Connection, connect, try_addresses
 from agent.mesh.network.probe.failure import ProbeFailed, Untrusted
 from agent.mesh.network.probe.name_lookup import look_up
+from agent.process.system.steady_clock import steady_ms
 from discovery.text import clean
-from discovery.time_units import HOUR_S
+from discovery.time_units import HOUR_MS
 
 logger = logging.getLogger(__name__)
 
@@ -179,7 +180,7 @@ async def _is_closed_at_once(connection: Connection) -> bool:
 
 
 def _validity_text(certificate: Lifetime) -> str:
-    hours = (certificate.ends_at_ms / 1000 - time.time()) / HOUR_S
+    hours = (certificate.ends_at_ms - steady_ms()) / HOUR_MS
     if hours < 0:
         return f"{certificate.name or 'the certificate'} has expired"
     # Rounded down, as in the column CERT.

@@ -17,6 +17,7 @@ from agent.mesh.network.probe.failure import ProbeFailed, Untrusted
 from agent.process.system.addresses import is_numeric
 from agent.process.system.path_calls import call_on_path
 from agent.process.system.root_certificates import CURL_VARIABLES, RootFiles, roots_of_curl, trust
+from agent.process.system.steady_clock import CLOCK
 
 logger = logging.getLogger(__name__)
 
@@ -24,6 +25,7 @@ ROOTS_FRESH_S = 2.0
 """Time after which the root certificate files are checked for changes."""
 TIME_CACHE_SIZE = 512
 # OpenSSL's error codes for certificate verification.
+NOT_YET_VALID = 9
 EXPIRED = 10
 SELF_SIGNED = 18
 SELF_SIGNED_ROOT = 19
@@ -142,7 +144,10 @@ class _Certificate(NamedTuple):
 def _verification_failure(error: ssl.SSLCertVerificationError, server_chain: list[Lifetime]) -> ProbeFailed:
     """Converts a certificate verification error to a ProbeFailed. `server_chain` is the chain that the server sent."""
     text = f"certificate: {error.verify_message.removeprefix('certificate ')}"
-    now_ms = time.time() * 1000
+    now_ms = CLOCK.now_ms()
+    is_current = all(each.starts_at_ms <= now_ms < each.ends_at_ms for each in server_chain)
+    if error.verify_code in (NOT_YET_VALID, EXPIRED) and is_current and CLOCK.error_ms():
+        return ProbeFailed("unable", "its clock is wrong, so it can't verify the certificate")
     if error.verify_code == EXPIRED and server_chain and server_chain[0].ends_at_ms > now_ms:
         # The site's own certificate is still valid, so name the issuer that has expired.
         expired = (each.name for each in server_chain if each.ends_at_ms <= now_ms)

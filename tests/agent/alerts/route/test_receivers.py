@@ -69,7 +69,7 @@ def test_program_is_missing_until_it_is_found(tmp_path, monkeypatch):
 
 
 def test_results_keep_the_start_of_a_failure_and_are_dropped_with_their_contact(cluster, monkeypatch):
-    monkeypatch.setattr("agent.alerts.route.contact_results.wall_ms", iter(range(1, 9)).__next__)
+    monkeypatch.setattr("agent.alerts.route.contact_results.steady_ms", iter(range(1, 9)).__next__)
     host = Host(cluster, 1)
     host.secrets.contacts = {name: contact(name) for name in "ab"}
     contacts = host.alerts.contacts

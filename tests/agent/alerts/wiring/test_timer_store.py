@@ -205,7 +205,7 @@ async def test_clock_step_does_not_make_a_restored_timer_older(site, monkeypatch
     site.name = "busy"
     await site.start()
     await asyncio.sleep(30)
-    monkeypatch.setattr(alert_loop, "wall_ms", lambda: wall_ms() + 3_600_000)
+    monkeypatch.setattr(alert_loop, "steady_ms", lambda: wall_ms() + 3_600_000)
     site.cluster.apply(RULES["busy"].replace("90", "95"))
     await asyncio.sleep(40)
     await site.restart()

@@ -21,6 +21,8 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from agent.alerts.records.send_attempt import SendRequest
 from agent.mesh.network.probe import tls
 from agent.mesh.network.probe.certificates import Lifetime, matches_host
+from agent.process.system.deadline import Clocks
+from agent.process.system.steady_clock import ClockState, SteadyClock
 from agent.programs.supervisor.health_checks import check_once
 from agent.spec.spec_file import HealthCheck
 from tests.agent.mesh.network.probe.servers import OK, probed, served
@@ -135,6 +137,18 @@ def test_refused_certificate_is_named_with_its_cure(case: str, end: str, trusted
     assert str(probed(url, OK, server_with(trusted.parent, *chain), if_untrusted="ADVICE").detail).endswith(
         end
     )
+
+
+@pytest.mark.parametrize(("steady_day", "result"), [(-5, "unable"), (5, "tls")])
+def test_certificate_that_only_the_wrong_system_clock_rejects_is_no_failure(
+    steady_day: int, result: str, trusted: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock = SteadyClock()
+    now = Clocks.read()
+    clock.start(ClockState(now.boot, now.boottime_ms, now.wall_ms + steady_day * DAY_S * 1000))
+    monkeypatch.setattr(tls, "CLOCK", clock)
+    url, chain, _, _ = CASES["expired"]
+    assert probed(url, OK, server_with(trusted.parent, *chain)).result == result
 
 
 @pytest.mark.real_time
