@@ -94,6 +94,10 @@ async def lock_out_hosts(
         for host_id, name in hosts.items():
             stored, is_certain = keys_stored_on(host_id, view)
             keys |= stored
+            if host_id in local_nodes(scope.home, str(session.scope.mesh)):
+                # This folder shows which key the node has now, so its report isn't needed.
+                keys |= set(filter(None, [key_fingerprint(scope.home.operator_key_file)]))
+                continue
             # The keys of a host that is locked out already were revoked first.
             if is_certain or host_id in view.stolen:
                 continue
