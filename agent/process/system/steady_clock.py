@@ -15,6 +15,7 @@ from collections.abc import Callable
 
 import msgspec
 
+from agent.process.event_log import wall_ms
 from agent.process.host_time import STEP_MIN_MS, ClockStep
 from agent.process.system.deadline import Clocks
 from discovery.time_units import DAY_MS, HOUR_MS, MINUTE_MS, WEEK_MS
@@ -79,26 +80,26 @@ class SteadyClock:
         self.state = None
 
     def now_ms(self) -> int:
+        if self.state is None:
+            return wall_ms()  # The other clocks exist only on Linux.
         now = self._read()
         return now.wall_ms - self._error_ms(now)
 
     def error_ms(self) -> int:
         """Returns how far the system clock is ahead of the steady time."""
-        return self._error_ms(self._read())
+        return 0 if self.state is None else self._error_ms(self._read())
 
     def _error_ms(self, now: Clocks) -> int:
         state = self.state
-        if state is None:
-            return 0
+        assert state is not None
         error_ms = now.wall_ms - (state.at_ms + now.boottime_ms - state.boottime_ms)
         return error_ms if abs(error_ms) >= STEP_MIN_MS else 0
 
     def from_system(self, at_ms: int) -> int:
         """Returns the steady time for a recent time of the system clock. Any other time is returned as it is."""
-        now = self._read()
-        error_ms = self._error_ms(now)
+        error_ms = self.error_ms()
         recent_ms = min(abs(error_ms) // 2, max(2 * MINUTE_MS, abs(error_ms) // 100))
-        return at_ms - error_ms if abs(now.wall_ms - at_ms) <= recent_ms else at_ms
+        return at_ms - error_ms if abs(self.now_ms() + error_ms - at_ms) <= recent_ms else at_ms
 
     @property
     def is_estimate(self) -> bool:
