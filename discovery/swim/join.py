@@ -34,6 +34,7 @@ _RECORD_SAMPLE_MAX = 32
 _RECONNECT_ADDRS_MAX = 3
 _SYNC_TIMEOUT_S = 2.0
 _SSH_HELLOS_AT_ONCE = 3
+_SSH_HELLO_INTERVAL_S = 10.0
 
 
 class Joiner:
@@ -47,6 +48,7 @@ class Joiner:
         self._pending_hellos = BoundedDict[int, tuple[Addr, float]](_PENDING_HELLOS_MAX)
         self._unknown_senders = BoundedDict[Addr, float](_UNKNOWN_SENDERS_MAX)
         self._retry_s = view.config.join_retry_min_s
+        self._ssh_hellos_due = view.now + _SYNC_TIMEOUT_S
         self._rate_limit = TokenBucket(_RESPONSES_BURST, view.now)
         self._expected_members = inf
 
@@ -86,8 +88,11 @@ class Joiner:
         for addr in chosen:
             self.send_hello(addr)
         is_retry = self._retry_s > view.config.join_retry_min_s
-        if is_retry:
-            # The first requests got no response, so the network may be dropping UDP.
+        # A lone node keeps resetting its backoff, by joining again.
+        is_overdue = not has_joined and view.now >= self._ssh_hellos_due
+        if is_retry or is_overdue:
+            # The first requests got no response: the network may be dropping UDP, or the mesh has another key.
+            self._ssh_hellos_due = view.now + _SSH_HELLO_INTERVAL_S
             ssh_limit = 1 if has_joined else _SSH_HELLOS_AT_ONCE
             for addr in chosen[:ssh_limit]:
                 self.send_ssh_hello(addr)

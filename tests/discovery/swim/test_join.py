@@ -133,3 +133,12 @@ def test_hello_answer_over_ssh_proves_the_address_and_starts_a_push_pull() -> No
     body = wire.join([wire.encode(update(1))])
     assert PushPull(ID[1]) in node.call(node.swim.merge_ssh_hello_response, body, ID[1], addr(1))
     assert node.member(1).addr == addr(1)
+
+
+def test_lone_node_that_keeps_joining_also_tries_ssh() -> None:
+    node, _ = joining()
+    effects = []
+    for _ in range(30):
+        effects += node.call(node.swim.join, [addr(1)])
+        effects += node.run(0.5)
+    assert [hello.addr for hello in of(SshHello, effects)] == [addr(1)] * 2
