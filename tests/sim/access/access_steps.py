@@ -45,7 +45,7 @@ def revoke(scene: Scene) -> None:
     assert set(result["granted"]) == granted, (
         f"the command doesn't list exactly {mesh.granted_by(key)} as granted"
     )
-    scene.model.revoke(mesh, [key], admin)
+    mesh.revoke([key])
 
 
 def remove_last_admin(scene: Scene) -> None:
@@ -86,8 +86,6 @@ def pass_time(scene: Scene) -> None:
     """Expires all grants with an expiry, all old mesh keys, and the invitations that have seen this step before."""
     scene.log.append(f"{TIME_STEP_H} hours pass")
     scene.model.now_h += TIME_STEP_H
-    for mesh in scene.model.meshes:
-        mesh.valid_keys = {mesh.key}
     scene.world.loop.clock.suspend(TIME_STEP_H * 3600)
     scene.world.run_for(RETIREMENT_CHECK_S)
 

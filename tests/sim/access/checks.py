@@ -4,19 +4,14 @@ from __future__ import annotations
 
 import itertools
 
-from agent.chain.replication.feed_server import ADMIN
-from agent.core.api.admission import VOUCH, VouchRequest
 from agent.core.ops.message import NAMESPACE, build_op, new_ulid
-from agent.mesh.admission.invitations import decode_token
 from agent.mesh.admission.keyring import KeyFile
 from agent.process.event_log import wall_ms
 from discovery import sshsig
 from discovery.errors import Refused
 from discovery.identity import Identity, id_text
 from discovery.links import Login
-from discovery.links.key_proof import make_proof
 from discovery.member import Addr
-from discovery.rpc import to_wire
 from discovery.sshkey import pub_fingerprint
 from tests.sim.access.clock import START_S
 from tests.sim.access.model import Grant, Machine, Mesh, Model, Node, Operator
@@ -24,7 +19,7 @@ from tests.sim.access.network import OFFICE, public_line
 from tests.sim.access.world import World
 
 ELSEWHERE = ("203.0.113.9", 50000)
-AUDITOR = Machine("auditor", is_laptop=True, own_key="", client_key="", lines={})
+AUDITOR = Machine("auditor", is_laptop=True, own_key="", lines={})
 """The machine that runs `qd operators --all`. It has no keys of its own."""
 
 
@@ -42,8 +37,8 @@ class Checks:
                     return f"{node} doesn't see {peer}"
                 if ours.network.keys.ring.order != theirs.network.keys.ring.order:
                     return f"{node} has another mesh key than {peer}"
-                if ours.workload.chains.store.checksum(ADMIN) != theirs.workload.chains.store.checksum(ADMIN):
-                    return f"{node} has another admin chain than {peer}"
+                if ours.network.access.access.digest != theirs.network.access.access.digest:
+                    return f"{node} has other access records than {peer}"
         return None
 
     def check_all(self) -> None:
@@ -54,8 +49,6 @@ class Checks:
             self._check_no_defects(node)
             if node.is_connected:
                 self._check_member_logins(node)
-                self._check_vouching(node)
-                self._check_invitations(node)
             if node.is_console:
                 self._check_console_runs_nothing(node)
         for mesh in self._model.meshes:
@@ -80,8 +73,12 @@ class Checks:
             assert role in expected, f"{node} gives {name} from {source[0]} the role {role}, not {expected}"
 
     def _check_client_logins(self, node: Node) -> None:
-        accepted = [name for name, key in self._world.client_keys.items() if self._login(node, key, "home")]
-        assert accepted == [node.machine.client_key], f"{node} accepts the client keys {accepted}"
+        own_key = self._world.client_key(node.machine)
+        accepted = [pub for pub, key in self._world.client_keys.items() if self._login(node, key, "home")]
+        assert accepted == [own_key], f"{node} doesn't accept exactly its own client key"
+        if not node.machine.is_stolen:
+            stolen = [self._world.client_key(each) for each in self._model.machines if each.is_stolen]
+            assert own_key not in stolen, f"a thief has the client key of {node}"
 
     def _check_mesh_logins(self, node: Node) -> None:
         for mesh, identity in self._world.mesh_identities.items():
@@ -93,47 +90,21 @@ class Checks:
             )
 
     def _check_member_logins(self, node: Node) -> None:
-        valid_keys = set(self._world.running[node].components.network.keys.secrets())
         for other, key in self._world.node_keys.items():
-            login = self._login(node, key, "member")
-            has_mesh_key = not valid_keys.isdisjoint(self._stored_mesh_keys(other))
-            is_accepted = login is not None and has_mesh_key
+            is_accepted = self._login(node, key, "member") is not None
             if other.is_locked_out or other.mesh is not node.mesh:
                 assert not is_accepted, f"{node} accepts {other} as a member"
             elif other.is_connected and other is not node:
                 assert is_accepted, f"{node} refuses {other} as a member"
 
-    def _check_vouching(self, node: Node) -> None:
-        """A colleague's `qd` asks this node about the proof that it got from another node."""
-        vouch = self._world.running[node].components.workload.access.vouching.methods()[VOUCH.name]
-        session_id = b"a session"
-        for other, key in self._world.node_keys.items():
-            proof = make_proof(self._stored_mesh_keys(other), "server", session_id)
-            request = to_wire(VouchRequest(key.id.to_bytes(8, "big"), session_id, proof))
-            is_member = to_wire(self._world.loop.run_until_complete(vouch(None, request)))["is_member"]
-            if other.is_locked_out or other.mesh is not node.mesh:
-                assert not is_member, f"{node} vouches for {other}"
-            elif other.is_connected:
-                assert is_member, f"{node} doesn't vouch for {other}"
-
     # --- other ways in
 
-    def _check_invitations(self, node: Node) -> None:
-        invitations = self._world.running[node].components.workload.access.invitations
-        for invitation in self._model.invitations:
-            if invitation.node is node:
-                state = invitations.preview(decode_token(invitation.token).key().pub).state
-                works = self._model.invitation_works(invitation)
-                assert (state == "open") == works, (
-                    f"an invitation of {invitation.author} to {node} is {state}"
-                )
-
     def _check_thieves_lack_mesh_key(self, mesh: Mesh) -> None:
-        """The mesh key is the only way to become a member, and only members receive secrets."""
+        """The mesh key grants nothing, but its holder can read and disturb gossip."""
         host = self._model.connected_hosts(mesh)[0]
         valid = set(self._world.running[host].components.network.keys.secrets())
         for node in self._model.nodes:
-            if node.mesh is mesh and node.is_locked_out:
+            if node.mesh is mesh and node.is_locked_out and node.machine.is_stolen:
                 assert valid.isdisjoint(self._stored_mesh_keys(node)), f"{node} has a valid mesh key"
 
     def _stored_mesh_keys(self, node: Node) -> list[bytes]:

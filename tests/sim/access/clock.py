@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import random
+import socket
 from collections.abc import Callable
 from typing import Any
 
@@ -33,6 +34,23 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         self.clock.advance(timeout_s + TURN_S)
         return []
 
+    def run_until_complete(self, future: Any) -> Any:
+        """Also works inside a task. The installer of `qd deploy` is blocking code that waits for an agent."""
+        if not self.is_running():
+            return super().run_until_complete(future)
+        caller = asyncio.current_task()
+        unfinished = len(self._ready)
+        asyncio._leave_task(self, caller)
+        try:
+            task = asyncio.ensure_future(future, loop=self)
+            while not task.done():
+                self._run_once()
+        finally:
+            asyncio._enter_task(self, caller)
+            for _ in range(unfinished):  # the interrupted turn has counted its callbacks
+                self.call_soon(lambda: None)
+        return task.result()
+
     def add_reader(self, fd: int, callback: Callable[..., None], *args: object) -> None:
         self.readers[fd] = lambda: callback(*args)
 
@@ -40,6 +58,10 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         self.readers.pop(fd, None)
 
     run_in_executor = InlineLoop.run_in_executor
+
+    async def getaddrinfo(self, host: str, port: int, **options: Any) -> Any:
+        """Resolves only numeric addresses, so that no query leaves the process."""
+        return socket.getaddrinfo(host, port, **{**options, "flags": socket.AI_NUMERICHOST})
 
     async def sock_connect(self, sock: object, address: object) -> None:
         raise ConnectionRefusedError

@@ -16,8 +16,8 @@ STEPS = 30
 BEGINNINGS = (host_steps.create_first_mesh, host_steps.open_released_mesh)
 WEIGHTS = {
     host_steps.create_second_mesh: 3,
-    host_steps.deploy: 4,
-    host_steps.redeploy: 6,
+    host_steps.add_host: 4,
+    host_steps.readmit: 6,
     host_steps.invite: 4,
     host_steps.join: 4,
     host_steps.stop_node: 2,

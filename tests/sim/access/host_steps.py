@@ -10,19 +10,23 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from unittest import mock
 
-from agent.core.api.admission import JoinBundle
+from agent.chain.admin.access_record import signed_record
+from agent.mesh.admission.access_file import AccessFile
 from agent.mesh.admission.bootstrap import create_mesh, join_mesh
+from agent.process.event_log import wall_ms
+from agent.process.home import make_identity
 from discovery import versions
-from tests.sim.access.model import ADMIN, Grant, Invitation, Machine, Mesh, MeshFolder, Node, Operator, Roster
+from tests.sim.access.model import ADMIN, Grant, Invitation, Machine, Mesh, Node, Operator, Roster
 from tests.sim.access.scene import RELOAD_S, Scene
 from tests.stored import deployed
-from tui.ops.mesh_keys import fetch_join_bundle, local_join_bundle
-from tui.ops.scope import Scope
+from tui.ops.mesh_keys import local_join_bundle
 
 MESHES_MAX = 2
 CONNECTED_MAX = 4
 """A mesh with this many connected nodes gets no new hosts, because each node makes all later steps slower."""
 INVITATION_H = 18
+KNOCK_S = 5.0
+"""Time in which a node without an admission has called a member."""
 COPYING_RELEASES = ("0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0")
 
 # --- meshes
@@ -44,12 +48,12 @@ def create_second_mesh(scene: Scene) -> None:
 def _create_mesh(scene: Scene, founder: Machine, name: str) -> None:
     scene.log.append(f"{founder.name} creates the mesh {name}")
     create_mesh(scene.world.home(founder), name)
-    mesh = Mesh(name, [Roster({founder.own_key: ADMIN})])
+    mesh = Mesh(name, founder.own_key, [Roster({founder.own_key: ADMIN})])
     scene.model.meshes.append(mesh)
     founder.lines.setdefault(founder.own_key, ADMIN)
-    scene.add_folder(founder, mesh, MeshFolder(mesh.key, mesh.roster))
+    scene.add_mesh(founder, mesh)
     if founder.is_laptop:
-        _deploy_first_host(scene, founder, mesh)
+        _deploy_first_host(scene, Operator(founder, founder.own_key), mesh)
     else:
         scene.start(Node(founder, mesh))
 
@@ -68,15 +72,17 @@ def open_released_mesh(scene: Scene) -> None:
     names = sorted(home.name for home in (unpacked / layout).iterdir())
     machines = {name: scene.new_machine(name, is_laptop=name == deployed.DESK) for name in names}
     founder = machines.get(deployed.DESK) or machines["web-1"]
-    mesh = Mesh(deployed.MESH, [Roster({founder.own_key: ADMIN})])
+    mesh = Mesh(deployed.MESH, founder.own_key, [Roster({founder.own_key: ADMIN})])
     model.meshes.append(mesh)
     for name, machine in machines.items():
         (unpacked / layout / name).rename(world.folder / name)
-        scene.add_folder(machine, mesh, MeshFolder(mesh.key, mesh.roster))
+        scene.add_mesh(machine, mesh)
         if not machine.is_laptop:
             # 0.1.0 didn't store the members of its mesh.
             is_known = version != "0.1.0"
             model.nodes.append(Node(machine, mesh, needs_upgrade=True, is_known_to_peers=is_known))
+    if version == "0.1.0":
+        _sign_admissions(scene, Operator(founder, founder.own_key), model.nodes)
     # The model has only the lines that a person added, and none of their copies.
     for key, host, grant in (
         (deployed.COPIED_KEY, "web-1", Grant("operate")),
@@ -93,15 +99,11 @@ def rebuild(scene: Scene) -> None:
     model = scene.model
     world = scene.world
     mesh = scene.choose(model.meshes)
-    laptop = scene.choose(
-        machine
-        for machine in model.trusted_machines()
-        if machine.is_laptop and mesh in machine.folders and machine.folders[mesh].key == mesh.key
-    )
-    backup = laptop.folders[mesh].backup
-    has_admin = any(admin.machine is laptop for admin in model.permanent_admins(mesh, backup))
+    admin = scene.choose(admin for admin in model.permanent_admins(mesh) if admin.machine.is_laptop)
+    laptop = admin.machine
     has_old_host = any(node.needs_upgrade for node in model.nodes)
-    scene.require(has_admin and not has_old_host and len(mesh.roster.revoked) > 0)
+    scene.require(not has_old_host and len(mesh.roster.revoked) > 0)
+    scene.update_records(admin, mesh)
     scene.log.append(f"{laptop.name} rebuilds {mesh.name} from its backup")
 
     for node in [node for node in model.nodes if node.mesh is mesh]:
@@ -112,19 +114,17 @@ def rebuild(scene: Scene) -> None:
     for machine in model.trusted_machines():
         home = world.home(machine)
         shutil.rmtree(home.state / mesh.name, ignore_errors=True)
-        if machine is not laptop and machine.folders.pop(mesh, None):
+        if machine is not laptop and mesh in machine.meshes:
+            machine.meshes.remove(mesh)
             shutil.rmtree(home.mesh_dir(mesh.name))
-    mesh.rosters.append(backup)
-    mesh.granters.clear()
-    laptop.folders[mesh].local_admins = frozenset()
-    _deploy_first_host(scene, laptop, mesh)
+    _deploy_first_host(scene, admin, mesh)
 
 
 def rotate_key(scene: Scene) -> None:
     admin, via = scene.choose_admin()
     mesh = via.mesh
-    keep_old = len(mesh.valid_keys) < 4 and scene.chance(0.4)
-    retire = "6h" if keep_old else "1s"
+    retire_h = 6 if scene.chance(0.3) else 0
+    retire = f"{retire_h}h" if retire_h else "1s"
     scene.log.append(f"{admin} rotates the key of {mesh.name}, with --retire {retire}")
     command = ("rotate-key", "--retire", retire, "--yes")
     others = [node for node in scene.model.connected_hosts(mesh) if node is not via]
@@ -132,10 +132,7 @@ def rotate_key(scene: Scene) -> None:
         with _another_version(scene, others[0]):
             assert "old_build" in scene.world.qd_as(admin, via, *command).stderr
     scene.world.qd_as(admin, via, *command).json()
-    if admin.machine.folders[mesh].key < mesh.key:
-        scene.replace_keys(admin.machine, own_key=None)
-    receivers = [admin.machine, *(node.machine for node in scene.model.connected(mesh))]
-    scene.model.replace_mesh_key(mesh, receivers, keep_old=keep_old)
+    scene.model.replace_mesh_key(mesh, retire_h)
 
 
 @contextmanager
@@ -156,15 +153,14 @@ def _another_version(scene: Scene, node: Node) -> Iterator[None]:
 # --- new machines
 
 
-def deploy(scene: Scene) -> None:
+def add_host(scene: Scene) -> None:
     admin, via = scene.choose_admin()
     _require_room(scene, via.mesh)
     host = _choose_newcomer(scene, via.mesh, is_laptop=False)
     is_too_old_at_first = scene.chance(0.3)
     detour = ", first with an agent that is too old" if is_too_old_at_first else ""
-    scene.log.append(f"{admin} deploys {host.name} through {via}{detour}")
-    bundle = _fetch_bundle(scene, admin, via)
-    _install(scene, host, via.mesh, bundle, via.folder.for_new_host())
+    scene.log.append(f"{admin} invites {host.name} through {via}{detour}")
+    _invite_and_join(scene, admin, via, host)
     node = Node(host, via.mesh)
     if is_too_old_at_first:
         _run_too_old_agent(scene, node, via)
@@ -184,26 +180,32 @@ def _run_too_old_agent(scene: Scene, node: Node, seed: Node) -> None:
     world.stop(node)
 
 
-def redeploy(scene: Scene) -> None:
-    """Gives the mesh key to a machine that has missed it. Its node may be running."""
+def readmit(scene: Scene) -> None:
+    """Invites an honest host that a lock-out has removed."""
     admin, via = scene.choose_admin()
-    mesh = via.mesh
-    machine = scene.choose(
-        machine
-        for machine in scene.model.trusted_machines()
-        if mesh in machine.folders and machine.folders[mesh].key not in mesh.valid_keys
+    node = scene.choose(
+        node
+        for node in scene.model.nodes
+        if node.mesh is via.mesh and node.is_locked_out and not (node.is_console or node.machine.is_stolen)
     )
-    scene.log.append(f"{admin} gives {machine.name} the new mesh key, through {via}")
-    _install(scene, machine, mesh, _fetch_bundle(scene, admin, via), via.folder)
+    scene.log.append(f"{admin} invites {node} again, through {via}")
+    scene.stop(node)
+    _invite_and_join(scene, admin, via, node.machine)
+    node.is_locked_out = False
+    scene.start(node)
+
+
+def _invite_and_join(scene: Scene, admin: Operator, via: Node, machine: Machine) -> None:
+    token = scene.world.qd_as(admin, via, "invite").json()["token"]
+    scene.world.qd(machine, "join", token).json()
+    scene.add_mesh(machine, via.mesh)
 
 
 def invite(scene: Scene) -> None:
     admin, via = scene.choose_admin()
     scene.log.append(f"{admin} gets an invitation from {via}")
     token = scene.world.qd_as(admin, via, "invite", "--ttl", f"{INVITATION_H}h").json()["token"]
-    scene.model.invitations.append(
-        Invitation(token, via, admin.key, via.mesh.key, scene.model.now_h + INVITATION_H)
-    )
+    scene.model.invitations.append(Invitation(token, via, admin.key, scene.model.now_h + INVITATION_H))
 
 
 def join(scene: Scene) -> None:
@@ -224,19 +226,20 @@ def join(scene: Scene) -> None:
         return
     result.json()
     invitation.is_used = True
-    scene.add_folder(machine, inviter.mesh, inviter.folder.for_new_host())
+    scene.add_mesh(machine, inviter.mesh)
     if not is_laptop:
         scene.start(Node(machine, inviter.mesh))
 
 
 def clone(scene: Scene) -> None:
-    """Copies the disk of a host, and runs `qd rekey` on the copy."""
+    """Copies the disk of a host, and runs `qd rekey` on the copy, and admits it."""
     model = scene.model
     world = scene.world
-    mesh = scene.choose(model.meshes)
+    admin, via = scene.choose_admin()
+    mesh = via.mesh
     _require_room(scene, mesh)
     original = scene.choose(
-        node.machine for node in model.connected_hosts(mesh) if len(node.machine.folders) == 1
+        node.machine for node in model.connected_hosts(mesh) if len(node.machine.meshes) == 1
     )
     name = scene.new_name("clone")
     scene.log.append(f"{original.name} is cloned as {name}, which runs `qd rekey`")
@@ -244,9 +247,12 @@ def clone(scene: Scene) -> None:
     home = world.home(machine)
     home.node_dir(mesh.name, original.name).rename(home.node_dir(mesh.name, name))
     world.qd(machine, "rekey", name).json()
-    is_listed = machine.own_key in mesh.roster.operators
-    scene.replace_keys(machine, own_key=None if is_listed else f"root@{name}")
+    if machine.own_key not in mesh.roster.operators:
+        scene.replace_own_key(machine, f"root@{name}")
     scene.start(Node(machine, mesh))
+    world.run_for(KNOCK_S)
+    if Operator(machine, machine.own_key) not in model.admins(mesh):
+        world.qd_as(admin, via, "admit", name, "--yes").json()
 
 
 def _require_room(scene: Scene, mesh: Mesh) -> None:
@@ -259,38 +265,37 @@ def _choose_newcomer(scene: Scene, mesh: Mesh, *, is_laptop: bool) -> Machine:
     existing = [
         machine
         for machine in scene.model.trusted_machines()
-        if machine.is_laptop == is_laptop and mesh not in machine.folders and machine not in old
+        if machine.is_laptop == is_laptop and mesh not in machine.meshes and machine not in old
     ]
     if existing and scene.chance(0.5):
         return scene.choose(existing)
     return scene.new_machine(scene.new_name("laptop" if is_laptop else "host"), is_laptop=is_laptop)
 
 
-def _deploy_first_host(scene: Scene, laptop: Machine, mesh: Mesh) -> None:
+def _deploy_first_host(scene: Scene, admin: Operator, mesh: Mesh) -> None:
     host = _choose_newcomer(scene, mesh, is_laptop=False)
     scene.log[-1] += f", and deploys {host.name}"
-    bundle = local_join_bundle(scene.world.home(laptop), mesh.name)
-    _install(scene, host, mesh, bundle, laptop.folders[mesh])
-    scene.start(Node(host, mesh))
+    bundle = local_join_bundle(scene.world.home(admin.machine), mesh.name)
+    join_mesh(scene.world.home(host), mesh.name, bundle, [])
+    scene.add_mesh(host, mesh)
+    node = Node(host, mesh)
+    _sign_admissions(scene, admin, [node])
+    scene.start(node)
 
 
-def _fetch_bundle(scene: Scene, admin: Operator, via: Node) -> JoinBundle:
-    """Gets the data for a host from a running agent, as `qd deploy` does."""
+def _sign_admissions(scene: Scene, admin: Operator, nodes: list[Node]) -> None:
+    """Does what `qd deploy` does if no agent responds. `disasters` runs the real command."""
     world = scene.world
-    scope = Scope(
-        world.home(admin.machine), world.address(via), via.mesh.name, world.key_file(admin.key), True, {}
-    )
-
-    async def fetch() -> JoinBundle:
-        async with await scope.attach() as client:
-            return await fetch_join_bundle(scope, client)
-
-    return world.loop.run_until_complete(fetch())
-
-
-def _install(scene: Scene, machine: Machine, mesh: Mesh, bundle: JoinBundle, source: MeshFolder) -> None:
-    join_mesh(scene.world.home(machine), mesh.name, bundle, [])
-    scene.add_folder(machine, mesh, source)
+    mesh = nodes[0].mesh.name
+    admitted = []
+    for node in nodes:
+        name = node.machine.name
+        key = make_identity(world.home(node.machine).node_dir(mesh, name) / "identity_ed25519", name)
+        admitted.append({"pub": key.pub, "name": name, "secrets": True})
+    record = signed_record(world.operator_keys[admin.key], "admit", mesh, {"nodes": admitted}, wall_ms())
+    access = AccessFile(world.home(admin.machine), mesh).add([record]).access
+    for node in nodes:
+        AccessFile(world.home(node.machine), mesh).add(access.records)
 
 
 # --- starting and stopping
@@ -306,7 +311,7 @@ def stop_node(scene: Scene) -> None:
 
 
 def start_host(scene: Scene) -> None:
-    """Starts any stopped host, also one that is locked out or has missed a mesh key."""
+    """Starts any stopped host, also one that was removed or has missed a mesh key."""
     node = scene.choose(
         node for node in scene.model.nodes if not (node.is_running or node.is_console or node.needs_upgrade)
     )
@@ -322,10 +327,16 @@ def upgrade(scene: Scene) -> None:
 
 def open_console(scene: Scene) -> None:
     model = scene.model
-    laptop = scene.choose(machine for machine in model.trusted_machines() if machine.is_laptop)
-    mesh = scene.choose(laptop.folders)
+    mesh = scene.choose(model.meshes)
+    admin = scene.choose(
+        admin
+        for admin in model.admins(mesh)
+        if admin.machine.is_laptop and admin.key == admin.machine.own_key
+    )
+    laptop = admin.machine
     earlier = [node for node in model.nodes_on(laptop) if node.mesh is mesh]
     node = earlier[0] if earlier else Node(laptop, mesh, is_console=True)
-    scene.require(not node.is_running and node.folder.key in mesh.valid_keys)
+    scene.require(not node.is_running and not node.is_locked_out)
+    scene.update_records(admin, mesh)
     scene.log.append(f"{laptop.name} opens a console of {mesh.name}")
     scene.start(node)

@@ -1,6 +1,6 @@
 """Says who may command each node, according to docs/reference/access.md. It shares no code with the product.
 
-Keys have names here; `world.World` has the real ones. Time is counted in hours, and mesh keys are numbered.
+Keys have names here; `world.World` has the real ones. Time is counted in hours.
 """
 
 from __future__ import annotations
@@ -52,13 +52,11 @@ class Roster:
 @dataclass(eq=False)
 class Mesh:
     name: str
+    first_key: str
     rosters: list[Roster]
     """Every roster so far; the last one is in force."""
     granters: dict[str, set[str]] = field(default_factory=dict)
     """The keys that have granted each key a role."""
-    key: int = 0
-    valid_keys: set[int] = field(default_factory=lambda: {0})
-    """The current mesh key, and the older ones that haven't retired yet."""
 
     @property
     def roster(self) -> Roster:
@@ -67,6 +65,10 @@ class Mesh:
     def grant(self, key: str, grant: Grant, signer: str) -> None:
         self.rosters.append(self.roster.with_grant(key, grant))
         self.granters.setdefault(key, set()).add(signer)
+
+    def revoke(self, keys: Iterable[str]) -> None:
+        for key in keys:
+            self.rosters.append(self.roster.without(key))
 
     def granted_by(self, key: str, trusted: str | None = None) -> list[str]:
         """Returns the operators that got a role from a key, directly or through keys other than `trusted`."""
@@ -77,34 +79,15 @@ class Mesh:
         return [other for other in reached[1:] if other in self.roster.operators]
 
 
-@dataclass
-class MeshFolder:
-    """A machine's copy of a mesh."""
-
-    key: int
-    backup: Roster
-    """The operators of a mesh that is rebuilt from this folder."""
-    local_admins: frozenset[str] = frozenset()
-    """The admins that were added to the backup on this machine, since the mesh was created or rebuilt."""
-
-    def for_new_host(self) -> MeshFolder:
-        """Returns the copy that an agent with this folder gives to a new host."""
-        grants = {key: grant for key, grant in self.backup.grants.items() if key not in self.local_admins}
-        return MeshFolder(self.key, replace(self.backup, grants=grants))
-
-
 @dataclass(eq=False)
 class Machine:
     name: str
     is_laptop: bool
     own_key: str
-    client_key: str
     lines: dict[str, Grant]
     """The lines of `authorized_operators`: the own key, and what a person added."""
-    folders: dict[Mesh, MeshFolder] = field(default_factory=dict)
+    meshes: list[Mesh] = field(default_factory=list)
     is_stolen: bool = False
-    former_keys: list[str] = field(default_factory=list)
-    """The operator keys that were replaced on this machine."""
 
 
 @dataclass(eq=False)
@@ -123,12 +106,8 @@ class Node:
         return f"{self.machine.name} in {self.mesh.name}"
 
     @property
-    def folder(self) -> MeshFolder:
-        return self.machine.folders[self.mesh]
-
-    @property
     def is_connected(self) -> bool:
-        return self.is_running and not self.is_locked_out and self.folder.key in self.mesh.valid_keys
+        return self.is_running and not self.is_locked_out
 
     def local_grants(self, roster: Roster) -> dict[str, Grant]:
         """Returns the lines of the machine's file that are in effect."""
@@ -151,7 +130,6 @@ class Invitation:
     token: str
     node: Node
     author: str
-    mesh_key: int
     expires_h: int
     is_used: bool = False
 
@@ -181,15 +159,13 @@ class Model:
 
     def mesh_role(self, node: Node, caller: Mesh) -> str | None:
         """Returns the role of a mesh's identity key. Only another mesh of the same machine and founders may observe."""
-        theirs = node.machine.folders.get(caller)
-        if caller is node.mesh or theirs is None:
-            return None
-        return "observe" if theirs.backup.grants.keys() <= node.folder.backup.grants.keys() else None
+        is_neighbour = caller is not node.mesh and caller in node.machine.meshes
+        return "observe" if is_neighbour and caller.first_key == node.mesh.first_key else None
 
     def invitation_works(self, invitation: Invitation) -> bool:
         is_open = not invitation.is_used and self.now_h < invitation.expires_h
         has_author = self.operator_roles(invitation.node, invitation.author, from_office=True) == {"admin"}
-        return is_open and has_author and invitation.mesh_key in invitation.node.mesh.valid_keys
+        return is_open and has_author
 
     # --- queries
 
@@ -212,7 +188,7 @@ class Model:
             Operator(machine, key)
             for machine in self.trusted_machines()
             for key in (machine.own_key, *self.personal_keys)
-            if mesh in machine.folders and key in grants and grants[key].role_at(self.now_h, True) == "admin"
+            if mesh in machine.meshes and key in grants and grants[key].role_at(self.now_h, True) == "admin"
         ]
 
     def permanent_admins(self, mesh: Mesh, roster: Roster | None = None) -> list[Operator]:
@@ -221,26 +197,15 @@ class Model:
 
     # --- changes
 
-    def revoke(self, mesh: Mesh, keys: Iterable[str], admin: Operator) -> None:
-        """Revokes keys in the mesh, and in the backup of the admin's machine. There, the admin replaces a first key."""
-        folder = admin.machine.folders[mesh]
-        for key in keys:
-            if key in folder.backup.grants and admin.key not in (key, *folder.backup.grants):
-                folder.backup = folder.backup.with_grant(admin.key, mesh.roster.grants[admin.key])
-                folder.local_admins |= {admin.key}
-            folder.backup = folder.backup.without(key)
-            mesh.rosters.append(mesh.roster.without(key))
-
-    def replace_mesh_key(self, mesh: Mesh, receivers: Iterable[Machine], *, keep_old: bool = False) -> None:
-        mesh.key += 1
-        mesh.valid_keys = {mesh.key, *mesh.valid_keys} if keep_old else {mesh.key}
-        for machine in receivers:
-            machine.folders[mesh].key = mesh.key
+    def replace_mesh_key(self, mesh: Mesh, retire_h: int = 0) -> None:
+        """Ends the mesh's invitations when the old key retires."""
+        for invitation in self.invitations:
+            if invitation.node.mesh is mesh:
+                invitation.expires_h = min(invitation.expires_h, self.now_h + retire_h)
 
     def replicate(self) -> None:
-        """Gives the connected nodes their mesh's current key and roster."""
+        """Gives the connected nodes their mesh's current roster."""
         for node in self.nodes:
             if node.is_connected:
                 node.is_known_to_peers = True
-                node.folder.key = node.mesh.key
                 node.known_rosters = len(node.mesh.rosters)

@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import io
 import itertools
 import socket
 from collections import Counter, deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextvars import ContextVar
+from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any
 
@@ -20,9 +24,11 @@ from discovery.links.limits import Limits
 from discovery.member import Addr
 from discovery.sshkey import pub_fingerprint
 from tests.sim.access.clock import SimulatedLoop
+from tui.client.routes import OpenRoute, Route
 
 OFFICE = ("198.51.100.7", 50000)
 """Source address of all connections."""
+UNREACHABLE_AFTER_S = 1.0
 MODULES_THAT_DIAL = (
     "agent.mesh.network.duplicate_identity",
     "agent.mesh.network.happy_eyeballs",
@@ -35,23 +41,77 @@ MODULES_THAT_DIAL = (
 )
 
 
+@dataclass(eq=False)
+class Place:
+    """A machine's position in the network."""
+
+    hostname: str
+    side: int | None = None
+    """The side of a partition. A machine without a side reaches all others."""
+
+    def reaches(self, other: Place) -> bool:
+        return None in (self.side, other.side) or self.side == other.side
+
+    @contextlib.contextmanager
+    def entered(self) -> Iterator[None]:
+        """Runs the block, and all tasks that it starts, on this machine."""
+        token = HERE.set(self)
+        try:
+            yield
+        finally:
+            HERE.reset(token)
+
+
+HERE: ContextVar[Place] = ContextVar("place")
+"""The machine on which the current code runs."""
+
+
 class Network:
-    """Connects the ports of the running nodes. Every port can reach every other."""
+    """Connects the ports of the running nodes."""
 
     def __init__(self, loop: SimulatedLoop) -> None:
         self.loop = loop
         self.ports: dict[Addr, Port] = {}
         self.file_numbers = itertools.count(1)
         self._sessions = itertools.count(1)
+        self._links: dict[Link, tuple[Place, Place]] = {}
 
     def install(self, patch: pytest.MonkeyPatch) -> None:
         for module in MODULES_THAT_DIAL:
             patch.setattr(f"{module}.dial", self.dial)
         patch.setattr("discovery.gossip_pool.connect_outcome", self.connect_outcome)
+        patch.setattr(Route, "open", lambda route: self._open_route(route))
         patch.setattr(Listener, "serve", lambda listener, methods: setattr(listener, "methods", methods))
 
     async def connect_outcome(self, addr: Addr) -> str:
-        return "open" if addr in self.ports else "refused"
+        port = self.ports.get(addr)
+        if port is None:
+            return "refused"
+        return "open" if HERE.get().reaches(port.place) else "timeout"
+
+    async def _open_route(self, route: Route) -> OpenRoute:
+        """Only direct routes work. The socket is a placeholder, because `dial` connects by address."""
+        if route.addr is None:
+            raise Unreachable(f"{route.text}: not simulated")
+        await self._reach(route.addr)
+        return OpenRoute(route, io.BytesIO(), lambda: None)
+
+    async def _reach(self, addr: Addr) -> Port:
+        await asyncio.sleep(0)
+        port = self.ports.get((addr[0], addr[1]))
+        if port is None or port.listener is None:
+            raise Unreachable(f"{addr}: connection refused")
+        if not HERE.get().reaches(port.place):
+            await asyncio.sleep(UNREACHABLE_AFTER_S)
+            raise Unreachable(f"{addr}: no route to host")
+        return port
+
+    def break_severed_links(self) -> None:
+        """Ends the connections between machines that no longer reach each other."""
+        for link, (one, other) in list(self._links.items()):
+            if not one.reaches(other):
+                with one.entered():
+                    self.loop.call_soon(link.abort)
 
     async def dial(
         self,
@@ -65,10 +125,7 @@ class Network:
         **options: object,
     ) -> Link:
         """Does what `discovery.links.dial` does. The listener's real `authorise` decides on the login."""
-        await asyncio.sleep(0)
-        port = self.ports.get((addr[0], addr[1]))
-        if port is None or port.listener is None:
-            raise Unreachable(f"{addr}: connection refused")
+        port = await self._reach(addr)
         listener = port.listener
         host_key = port.host_key
         if expect_pub not in (None, host_key.pub):
@@ -88,15 +145,20 @@ class Network:
             has_proven_mesh_key=shares_mesh_key,
         )
         session_id = next(self._sessions).to_bytes(8, "big")
-        client_end = _Wire(session_id)
-        server_end = _Wire(session_id)
-        client = Link(client_end, host, addr, methods or {}, Limits(), Counter(), dialled=True)
-        server = Link(server_end, login, OFFICE, listener.methods, Limits(), Counter(), dialled=False)
+        client_end = _Wire(session_id, port.place)
+        server_end = _Wire(session_id, HERE.get())
+        client = Link(client_end, host, addr, _served(methods or {}), Limits(), Counter(), dialled=True)
+        server = Link(
+            server_end, login, OFFICE, _served(listener.methods), Limits(), Counter(), dialled=False
+        )
         client_end.peer = server
         server_end.peer = client
         listener.links.add(server)
         server.on_close(lambda: listener.links.discard(server))
-        listener.on_link(server)
+        self._links[client] = (HERE.get(), port.place)
+        client.on_close(lambda: self._links.pop(client))
+        with port.place.entered():
+            listener.on_link(server)
         return client
 
 
@@ -107,6 +169,7 @@ class Port:
 
     def __init__(self, network: Network, addr: Addr, host_key: Identity) -> None:
         self.host_key = host_key
+        self.place = HERE.get()
         self.listener: Listener | None = None
         self._network = network
         self._addr = addr
@@ -122,8 +185,9 @@ class Port:
 
     def sendto(self, packet: bytes, addr: Addr) -> None:
         receiver = self._network.ports.get(addr)
-        if receiver is not None:
-            self._network.loop.call_soon(receiver._deliver, packet, self._addr)
+        if receiver is not None and self.place.reaches(receiver.place):
+            with receiver.place.entered():
+                self._network.loop.call_soon(receiver._deliver, packet, self._addr)
 
     def _deliver(self, packet: bytes, sender: Addr) -> None:
         on_readable = self._network.loop.readers.get(self._file_number)
@@ -145,25 +209,30 @@ class _Wire:
 
     peer: Link
 
-    def __init__(self, session_id: bytes) -> None:
+    def __init__(self, session_id: bytes, destination: Place) -> None:
         self._session_id = session_id
+        self._destination = destination
 
     def session_id(self) -> bytes:
         return self._session_id
 
     def write(self, data: bytes | bytearray) -> None:
-        asyncio.get_running_loop().call_soon(self._deliver, bytes(data))
+        self._at_destination(self._deliver, bytes(data))
+
+    def _at_destination(self, callback: Callable[..., None], *arguments: object) -> None:
+        with self._destination.entered():
+            asyncio.get_running_loop().call_soon(callback, *arguments)
 
     def _deliver(self, data: bytes) -> None:
         if not self.peer.closed:
             self.peer.data_received(data)
 
     def close(self, code: str) -> None:
-        asyncio.get_running_loop().call_soon(self.peer.on_lost, code)
-        asyncio.get_running_loop().call_soon(self.peer.abort)
+        self._at_destination(self.peer.on_lost, code)
+        self._at_destination(self.peer.abort)
 
     def abort(self) -> None:
-        asyncio.get_running_loop().call_soon(self.peer.on_lost, "closed")
+        self._at_destination(self.peer.on_lost, "closed")
 
     def unsent(self) -> int:
         return 0
@@ -173,6 +242,11 @@ class _Wire:
 
     def silent_s(self) -> float:
         return 0.0
+
+
+def _served(methods: Mapping[str, Handler]) -> dict[str, Handler]:
+    """Leaves out relaying, which needs real sockets."""
+    return {name: handler for name, handler in methods.items() if name != "relay"}
 
 
 @lru_cache

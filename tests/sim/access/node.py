@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from functools import partial
+
+import msgspec
 
 from agent.context.host_settings import HostSettings
 from agent.context.node_context import NodeContext
@@ -10,7 +12,8 @@ from agent.context.node_folder import NodeFolder
 from agent.context.node_topics import NodeTopics
 from agent.core.settings import config
 from agent.mesh.admission.keyring import KeyFile
-from agent.node import launch
+from agent.mesh.admission.own_admission import adopt_joined_key
+from agent.node import launch, upkeep
 from agent.node.component_failures import ComponentFailures
 from agent.node.component_stack import ComponentStack
 from agent.node.components import make_components
@@ -23,40 +26,23 @@ from agent.process.home import Home
 from agent.process.shutdown import Shutdown, ShutdownRequest
 from agent.process.tasks import Tasks
 from agent.programs.handlers.order_pickup import OrderPickup
-from discovery.member import Addr, addr_text
+from discovery.member import Addr
 from tests.sim.access.network import Network, Port
 
 
 class RunningNode:
     """The components of one node, as `make_components` connects them. `start` follows `agent.node.launch`."""
 
-    def __init__(
-        self,
-        network: Network,
-        home: Home,
-        mesh: str,
-        name: str,
-        addr: Addr,
-        *,
-        join: Sequence[Addr],
-        console: bool,
-    ) -> None:
-        flags = {
-            "mesh": mesh,
-            "name": name,
-            "bind": addr[0],
-            "no_mdns": True,
-            "join": tuple(map(addr_text, join)),
-        }
-        if console:  # the flags with which `qd console` starts its node
-            flags |= {"kind": "console", "stdin_goodbye": True}
+    def __init__(self, network: Network, home: Home, addr: Addr, **flags: object) -> None:
         self.addr = addr
-        self._settings = config.load(flags, home.config, {})
+        settings = config.load({"bind": addr[0], "no_mdns": True, **flags}, home.config, {})
+        self._settings = msgspec.structs.replace(settings, ignore_hardware=("*",))
         self._home = home
         self._network = network
         self._stack = ComponentStack()
 
     async def start(self) -> None:
+        adopt_joined_key(self._settings, self._home)
         resources = self._open_base()
         components = self.components = make_components(resources, self._stack)
         context, gossip, network, workload, api = (
@@ -94,6 +80,9 @@ class RunningNode:
         network.federation.start()
         network.seeds.start()
         for work in (
+            partial(upkeep._greet_new_nodes, components),
+            partial(upkeep._repeat, network.seeds.save_members, upkeep.SAVE_MEMBERS_S),
+            network.name_conflicts.run,
             network.keys.run,
             workload.access.copied_lines.run,
             workload.chains.replicas.run,

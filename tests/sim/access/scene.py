@@ -5,11 +5,10 @@ from __future__ import annotations
 import itertools
 import random
 from collections.abc import Iterable
-from copy import copy
 from typing import TypeVar
 
 from tests.sim.access.checks import Checks
-from tests.sim.access.model import ADMIN, Machine, Mesh, MeshFolder, Model, Node, Operator
+from tests.sim.access.model import ADMIN, Machine, Mesh, Model, Node, Operator
 from tests.sim.access.world import World
 
 T = TypeVar("T")
@@ -66,41 +65,34 @@ class Scene:
 
     def new_machine(self, name: str, *, is_laptop: bool) -> Machine:
         """Returns a machine that isn't part of the model until it gets a mesh."""
-        return Machine(name, is_laptop, f"root@{name}", f"client@{name}", {f"root@{name}": ADMIN})
+        return Machine(name, is_laptop, f"root@{name}", {f"root@{name}": ADMIN})
 
-    def add_folder(self, machine: Machine, mesh: Mesh, source: MeshFolder) -> None:
-        """Records that a machine has received a mesh. A machine that had the mesh already gets only the key.
-
-        If that machine has missed a mesh key, it also replaces its client key.
-        """
-        folder = machine.folders.setdefault(mesh, copy(source))
-        was_behind = folder.key < source.key
-        folder.key = source.key
-        if was_behind:
-            self.replace_keys(machine, own_key=None)
+    def add_mesh(self, machine: Machine, mesh: Mesh) -> None:
+        """Records that a machine has received a mesh's keys."""
+        if mesh not in machine.meshes:
+            machine.meshes.append(mesh)
         if machine not in self.model.machines:
             self.model.machines.append(machine)
         self.world.read_keys_of(machine)
 
     def copy_machine(self, original: Machine, name: str) -> Machine:
-        folders = {mesh: copy(folder) for mesh, folder in original.folders.items()}
         machine = Machine(
-            name, original.is_laptop, original.own_key, original.client_key, dict(original.lines), folders
+            name, original.is_laptop, original.own_key, dict(original.lines), list(original.meshes)
         )
-        machine.former_keys = list(original.former_keys)
         self.model.machines.append(machine)
         self.world.copy_home(original, machine)
         return machine
 
-    def replace_keys(self, machine: Machine, *, own_key: str | None) -> None:
-        """Records that a machine has a new client key and, if `own_key` names one, a new operator key."""
-        machine.client_key = self.new_name(f"client@{machine.name}")
-        if own_key is not None:
-            if machine.own_key in machine.lines:
-                machine.lines[own_key] = machine.lines.pop(machine.own_key)
-            machine.former_keys.append(machine.own_key)
-            machine.own_key = own_key
+    def replace_own_key(self, machine: Machine, own_key: str) -> None:
+        """Records that a machine has a new operator key."""
+        if machine.own_key in machine.lines:
+            machine.lines[own_key] = machine.lines.pop(machine.own_key)
+        machine.own_key = own_key
         self.world.read_keys_of(machine)
+
+    def update_records(self, admin: Operator, mesh: Mesh) -> None:
+        """Gives the admin's machine the current access records. An invitation also signs for inherited members."""
+        self.world.qd_as(admin, self.model.connected_hosts(mesh)[0], "invite").json()
 
     # --- nodes
 

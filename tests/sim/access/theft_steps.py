@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from agent.mesh.admission.access_file import AccessFile
 from discovery.sshkey import pub_fingerprint
 from tests.sim.access.model import ADMIN, Machine, Mesh, Node, Operator
 from tests.sim.access.scene import Scene
@@ -11,22 +12,19 @@ def steal_host(scene: Scene) -> None:
     model = scene.model
     mesh = scene.choose(model.meshes)
     hosts = model.connected_hosts(mesh)
-    node = scene.choose(host for host in hosts if len(host.machine.folders) == 1)
+    node = scene.choose(host for host in hosts if len(host.machine.meshes) == 1)
     machine = node.machine
     # A clone may store the same key. It is then left out too.
     copies = [other for other in model.machines if other.own_key == machine.own_key]
     via = scene.choose(host for host in hosts if host.machine not in copies)
     admin = scene.choose(admin for admin in model.permanent_admins(mesh) if admin.machine not in copies)
-    scene.require(all(len(other.folders) == 1 for other in copies))
+    scene.require(all(len(other.meshes) == 1 for other in copies))
     is_online = scene.chance(0.7)
     scene.log.append(f"{node} is stolen, and is {'online' if is_online else 'offline'}; {admin} locks it out")
     if not is_online:
         scene.stop(node)
         scene.settle()
     scene.world.qd_as(admin, via, "forget", machine.name, "--stolen", "--yes").json()
-    # A clone of the stolen host can't tell whether the thief has its client key too, and replaces that key.
-    if machine.own_key in admin.machine.former_keys or _has_missed_a_mesh_key(admin, mesh):
-        scene.replace_keys(admin.machine, own_key=None)
     _record_lock_out(scene, mesh, admin, machine.own_key, copies)
 
 
@@ -35,15 +33,17 @@ def steal_laptop(scene: Scene) -> None:
     model = scene.model
     mesh = scene.choose(model.meshes)
     laptop = scene.choose(
-        machine for machine in model.trusted_machines() if machine.is_laptop and mesh in machine.folders
+        machine for machine in model.trusted_machines() if machine.is_laptop and mesh in machine.meshes
     )
     key = laptop.own_key
     admin = scene.choose(
         admin for admin in model.permanent_admins(mesh) if admin.machine is not laptop or admin.key == key
     )
-    scene.require(admin.machine is laptop or len(laptop.folders) == 1)
+    scene.require(admin.machine is laptop or len(laptop.meshes) == 1)
     via = scene.choose(model.connected_hosts(mesh))
-    is_thief_first = scene.chance(0.5)
+    is_thief_first = scene.chance(0.5) and Operator(laptop, key) in model.admins(mesh)
+    if is_thief_first:
+        scene.update_records(Operator(laptop, key), mesh)
     thief = scene.copy_machine(laptop, scene.new_name("thief"))
     thief.is_stolen = True
     thief_node = Node(thief, mesh)
@@ -58,7 +58,7 @@ def steal_laptop(scene: Scene) -> None:
     if admin.machine is laptop:
         _replace_own_key(scene, admin, via, thief)
     else:
-        _revoke_another_key(scene, admin, via, key)
+        _revoke_stolen(scene, admin, via, key)
         _record_lock_out(scene, mesh, admin, key, [thief, laptop])
     if not is_thief_first:
         thief_node.is_locked_out = True
@@ -72,7 +72,7 @@ def steal_personal_key(scene: Scene) -> None:
     admin = scene.choose(admin for admin in model.permanent_admins(mesh) if admin.key != key)
     via = scene.choose(model.connected_hosts(mesh))
     scene.log.append(f"{key} is stolen; {admin} locks it out, through {via}")
-    _revoke_another_key(scene, admin, via, key)
+    _revoke_stolen(scene, admin, via, key)
     _record_lock_out(scene, mesh, admin, key, [])
 
 
@@ -86,20 +86,9 @@ def _replace_own_key(scene: Scene, owner: Operator, via: Node, thief: Machine) -
             console.machine = thief
     _revoke_stolen(scene, owner, via, owner.key)
     new_key = scene.new_name(f"root@{laptop.name}")
-    scene.replace_keys(laptop, own_key=new_key)
+    scene.replace_own_key(laptop, new_key)
     mesh.grant(new_key, ADMIN, owner.key)
     _record_lock_out(scene, mesh, Operator(laptop, new_key), owner.key, [thief])
-
-
-def _has_missed_a_mesh_key(admin: Operator, mesh: Mesh) -> bool:
-    """Such a machine replaces its client key when it receives the new mesh key."""
-    return admin.machine.folders[mesh].key < mesh.key
-
-
-def _revoke_another_key(scene: Scene, admin: Operator, via: Node, key: str) -> None:
-    _revoke_stolen(scene, admin, via, key)
-    if _has_missed_a_mesh_key(admin, via.mesh):
-        scene.replace_keys(admin.machine, own_key=None)
 
 
 def _revoke_stolen(scene: Scene, admin: Operator, via: Node, key: str) -> None:
@@ -108,10 +97,21 @@ def _revoke_stolen(scene: Scene, admin: Operator, via: Node, key: str) -> None:
 
 
 def _record_lock_out(scene: Scene, mesh: Mesh, admin: Operator, key: str, stolen: list[Machine]) -> None:
+    """The model takes the other removed nodes from the command, within the limits that the manual sets."""
     model = scene.model
-    model.revoke(mesh, [key, *mesh.granted_by(key, trusted=admin.key)], admin)
+    was_admin = key in mesh.roster.grants and mesh.roster.grants[key].role == "admin"
+    mesh.revoke([key, *mesh.granted_by(key, trusted=admin.key)])
     for machine in stolen:
         machine.is_stolen = True
-        for node in model.nodes_on(machine):
+    removed = AccessFile(scene.world.home(admin.machine), mesh.name).read().state.removed
+    for node in model.nodes:
+        if node.machine in stolen:
             node.is_locked_out = True
-    model.replace_mesh_key(mesh, [admin.machine, *(host.machine for host in model.connected_hosts(mesh))])
+        elif node.mesh is mesh and not node.is_locked_out:
+            is_left_out = scene.world.stored_id(node) in removed
+            if not node.is_console and node.is_running:
+                assert not is_left_out, f"{node} responds, but was removed"
+            elif not node.is_console and was_admin:
+                assert is_left_out, f"{node} stays a member, although the thief may have had root there"
+            node.is_locked_out = is_left_out
+    model.replace_mesh_key(mesh)

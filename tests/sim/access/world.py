@@ -11,27 +11,32 @@ import json
 import os
 import shutil
 import socket
+import subprocess
+import sys
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
+from unittest import mock
 
 import pytest
 
 from agent.process import machine as agent_machine
 from agent.process.home import Home, make_identity, read_identity
 from agent.process.system import addresses, disk_reserve
-from discovery.identity import Identity
+from discovery.identity import Identity, id_text
 from discovery.member import Addr, addr_text
 from tests.sim.access.clock import START_S, SimulatedLoop, run_everything_on, seed_randomness
 from tests.sim.access.model import Grant, Machine, Mesh, Node, Operator
-from tests.sim.access.network import OFFICE, Network
+from tests.sim.access.network import HERE, OFFICE, Network, Place
 from tests.sim.access.node import RunningNode
 from tests.virtual_clock import virtual_clock
 from tui.cli.program import main
 
 TIMEOUT_S = 180.0
 POLL_INTERVAL_S = 0.25
+CONSOLE_FLAGS = {"kind": "console", "stdin_goodbye": True}
+"""The flags with which `qd console` starts its node."""
 
 
 class IsolatedMachine(agent_machine.Machine):
@@ -49,6 +54,27 @@ class CommandResult(NamedTuple):
         return json.loads(self.stdout)
 
 
+def run_qd(*arguments: str, stdin: bytes = b"") -> CommandResult:
+    return run_program(lambda: main(list(arguments)), stdin)
+
+
+def run_program(program: Callable[[], object], stdin: bytes) -> CommandResult:
+    """Calls a program's main function in this process, with its own standard streams."""
+    stdout, stderr = io.StringIO(), io.StringIO()
+    with (
+        mock.patch.object(sys, "stdin", io.TextIOWrapper(io.BytesIO(stdin))),
+        contextlib.redirect_stdout(stdout),
+        contextlib.redirect_stderr(stderr),
+    ):
+        try:
+            status = program()
+        except SystemExit as error:
+            status = error.code
+    if isinstance(status, str):
+        return CommandResult(1, stdout.getvalue(), stderr.getvalue() + status)
+    return CommandResult(status if isinstance(status, int) else 0, stdout.getvalue(), stderr.getvalue())
+
+
 class World:
     """Has the real counterpart of each machine, key and node of the model."""
 
@@ -56,10 +82,9 @@ class World:
         self.folder = folder
         self.loop = loop
         self.network = Network(loop)
-        self.hostname = "unset"
-        """The name of the machine on which code is running now."""
         self.operator_keys: dict[str, Identity] = {}
-        self.client_keys: dict[str, Identity] = {}
+        self.client_keys: dict[bytes, Identity] = {}
+        """Every client key so far, by its public key."""
         self.mesh_identities: dict[Mesh, Identity] = {}
         self.node_keys: dict[Node, Identity] = {}
         self.running: dict[Node, RunningNode] = {}
@@ -69,7 +94,7 @@ class World:
 
     def home(self, machine: Machine) -> Home:
         """Returns a machine's folder, and makes that machine the current one."""
-        self.hostname = machine.name
+        HERE.set(Place(machine.name))
         return Home.open(self.folder / machine.name)
 
     def copy_home(self, original: Machine, copy: Machine) -> None:
@@ -91,11 +116,16 @@ class World:
         home = self.home(machine)
         if machine.own_key not in self.operator_keys:
             self.add_operator_key(machine.own_key, home.operator_key_file)
-        self.client_keys.setdefault(machine.client_key, read_identity(home.client_key_file, "client key"))
-        for mesh in machine.folders:
+        self.client_key(machine)
+        for mesh in machine.meshes:
             self.mesh_identities.setdefault(
                 mesh, read_identity(home.mesh_identity_file(mesh.name), "identity")
             )
+
+    def client_key(self, machine: Machine) -> bytes:
+        key = read_identity(self.home(machine).client_key_file, "client key")
+        self.client_keys[key.pub] = key
+        return key.pub
 
     def key_line(self, key: str, grant: Grant) -> str:
         options = [f'environment="QD_ROLE={grant.role}"']
@@ -110,10 +140,11 @@ class World:
 
     def start(self, node: Node) -> None:
         addr = self._addrs.setdefault(node, (f"192.0.2.{len(self._addrs) + 1}", 7420))
-        peers = [running.addr for other, running in self.running.items() if other.mesh is node.mesh]
+        peers = tuple(self.address(other) for other in self.running if other.mesh is node.mesh)
         home = self.home(node.machine)
+        flags = CONSOLE_FLAGS if node.is_console else {}
         running = RunningNode(
-            self.network, home, node.mesh.name, node.machine.name, addr, join=peers, console=node.is_console
+            self.network, home, addr, mesh=node.mesh.name, name=node.machine.name, join=peers, **flags
         )
         self.loop.run_until_complete(running.start())
         self.running[node] = running
@@ -121,6 +152,11 @@ class World:
 
     def stop(self, node: Node) -> None:
         self.loop.run_until_complete(self.running.pop(node).stop())
+
+    def stored_id(self, node: Node) -> str:
+        """Returns the id of a node that may not have run yet."""
+        folder = self.home(node.machine).node_dir(node.mesh.name, node.machine.name)
+        return id_text(read_identity(folder / "identity_ed25519", "node key").id)
 
     def address(self, node: Node) -> str:
         return addr_text(self._addrs[node])
@@ -140,10 +176,7 @@ class World:
 
     def qd(self, machine: Machine, *arguments: str) -> CommandResult:
         """Runs `qd … --json` on a machine."""
-        stdout, stderr = io.StringIO(), io.StringIO()
-        with contextlib.redirect_stdout(stdout), contextlib.redirect_stderr(stderr):
-            status = main([*arguments, "--json", "--home", str(self.home(machine).root)])
-        return CommandResult(status, stdout.getvalue(), stderr.getvalue())
+        return run_qd(*arguments, "--json", "--home", str(self.home(machine).root))
 
     def qd_as(self, operator: Operator, via: Node, *arguments: str) -> CommandResult:
         """Runs `qd` with an operator's key, against one node."""
@@ -157,18 +190,19 @@ class World:
 def open_world(folder: Path, seed: int) -> Iterator[World]:
     """Replaces this process's clocks, network and machine until the block ends."""
     (folder / "keys").mkdir(parents=True, mode=0o700)
-    with virtual_clock(START_S) as clock, pytest.MonkeyPatch.context() as patch:
+    with virtual_clock(START_S) as clock, pytest.MonkeyPatch.context() as patch, Place("unset").entered():
         loop = SimulatedLoop(clock)
         world = World(folder, loop)
         run_everything_on(patch, loop)
         seed_randomness(patch, seed)
         world.network.install(patch)
         patch.setenv("QD_DEBUG", "1")
+        patch.setattr(subprocess.Popen, "__init__", lambda _, argv, **options: pytest.fail(f"started {argv}"))
         patch.setattr(agent_machine, "_current", IsolatedMachine())
         patch.setattr(getpass, "getuser", lambda: "root")
-        patch.setattr(socket, "gethostname", lambda: world.hostname)
+        patch.setattr(socket, "gethostname", lambda: HERE.get().hostname)
         patch.setattr(
-            addresses, "host_fingerprint", lambda: hashlib.sha256(world.hostname.encode()).digest()[:8]
+            addresses, "host_fingerprint", lambda: hashlib.sha256(HERE.get().hostname.encode()).digest()[:8]
         )
         # Durability isn't tested here, and takes most of the time.
         patch.setattr(os, "fsync", lambda file: None)
