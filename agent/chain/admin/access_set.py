@@ -145,9 +145,22 @@ def _check(fold: AccessFold, entry: AccessEntry, offer: Offer | None) -> None:
             raise Refused("name_taken", f"a running node is already called {args.name}")
     elif isinstance(args, Join):
         _check_join(state, entry, args, offer)
-    else:
+    elif not _is_saved_revocation(state, entry):
         _require_admin(state, entry.signer.blob, entry.keys, entry.at_ms, offer, flags=entry.signer.flags)
         _require_remaining_admin(state, entry)
+
+
+def _is_saved_revocation(state: AccessState, entry: AccessEntry) -> bool:
+    """Returns True for the record with which a key has revoked itself, if the genesis already repeats it."""
+    args = entry.op.args
+    if (
+        not isinstance(args, Revoke)
+        or args.fingerprint not in entry.keys
+        or args.fingerprint in state.recorded_cuts
+    ):
+        return False
+    cut = state.cuts.get(args.fingerprint)
+    return cut is not None and cut.op_id == entry.op.op_id
 
 
 def _check_join(state: AccessState, entry: AccessEntry, args: Join, offer: Offer | None) -> None:

@@ -115,7 +115,8 @@ class Rules:
         if not (is_operator_op and self._consult(state, op.op_id)):
             for key in event.keys:
                 cut = self.access.cuts.get(key)
-                if cut is not None and cut.voids(position):
+                # A cutoff can't lie after the revocation itself.
+                if cut is not None and (cut.voids(position) or key in state.revoked):
                     self._consult(state, key)
                     raise VoidRecord("revoked", f"the key was revoked by {cut.by}")
         if message.op_id in applied_ids:
@@ -183,7 +184,9 @@ class Rules:
             case GrantLine():
                 grant, _ = parse_grant(args.line)
                 state.roster[grant.fingerprint] = grant
-            case Revoke() | FinishLockOutArgs():
+            case Revoke():
+                state.revoked |= {args.fingerprint}
+            case FinishLockOutArgs():
                 pass
             case ApplySpec():
                 spec = Spec(

@@ -251,6 +251,8 @@ class FoldState(msgspec.Struct):
     nodes: dict[str, Desired] = {}
     roster: dict[str, Grant] = {}
     """The roles at this position of the chain, which later grants and revocations don't change."""
+    revoked: frozenset[str] = frozenset()
+    """The keys whose revocation precedes this position."""
     assumed: dict[str, str] = {}
     """The answers of `AccessState.verdict` on which this state depends, by op id or fingerprint."""
     spec: Spec | None = None
@@ -271,6 +273,7 @@ class FoldState(msgspec.Struct):
         return FoldState(
             dict(self.nodes),
             dict(self.roster),
+            self.revoked,
             dict(self.assumed),
             self.spec,
             dict(self.last),

@@ -1,17 +1,15 @@
 """The genesis of a mesh: the operators with which its admin chain starts. Pure.
 
-The text has lines of `authorized_keys`. An operator's machine adds two kinds of lines when it revokes a key:
+The text has lines of `authorized_keys`. The previous release added two kinds of lines on an operator's machine:
 
-    #qd-revoked JSON        the revocation
+    #qd-revoked JSON        a revocation
     #qd-admin LINE          the admin who revoked one of the first keys
 
-Both repeat what the admin chain says. They take effect when the mesh is rebuilt from that machine's backup, which has no
-admin chain.
+They matter in a mesh that was rebuilt from that machine's backup, because no record repeats them there.
 """
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable
 
 import msgspec
@@ -22,9 +20,6 @@ from discovery.errors import LocalError
 
 REVOKED = "#qd-revoked "
 ADMIN = "#qd-admin "
-EXPLANATION = (
-    "# Quarterdeck reads the next lines when this mesh is rebuilt, so that revoked keys stay revoked."
-)
 _AFTER_ALL_RECORDS = Position(NUMBER_MAX, 0, 0, 0)
 
 
@@ -57,24 +52,6 @@ def saved_rows(genesis: str | list[str]) -> list[str]:
     """Returns the `#qd-revoked` and `#qd-admin` lines."""
     rows = genesis.splitlines() if isinstance(genesis, str) else genesis
     return [row.strip() for row in rows if row.strip().startswith((REVOKED, ADMIN))]
-
-
-def with_revocation(genesis: str, revocation: SavedRevocation, admin_line: str | None) -> str:
-    """Returns `genesis`, the text that lists a mesh's initial operators, with a key revocation appended.
-
-    `admin_line` is the `authorized_keys` line of the admin who signed the revocation. It is appended too if the revoked
-    key is in the list, and that admin isn't.
-    """
-    state = initial_state(genesis)
-    rows = []
-    if revocation.fingerprint not in state.cuts:
-        rows.append(REVOKED + json.dumps(msgspec.to_builtins(revocation)))
-    replaces_first_key = revocation.fingerprint in state.roster
-    if replaces_first_key and admin_line and parse_grant(admin_line)[0].fingerprint not in state.roster:
-        rows.append(ADMIN + admin_line)
-    if rows and not saved_rows(genesis):
-        rows.insert(0, EXPLANATION)
-    return "".join(f"{row}\n" for row in (*genesis.splitlines(), *rows))
 
 
 def without_redundant_admins(genesis: str, has_signed: Callable[[str], bool]) -> str:

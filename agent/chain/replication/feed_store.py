@@ -82,21 +82,9 @@ class FeedStore(FeedWriter):
         Problems are counted and listed in the result. Raises Refused `journal_full` (nothing changed), `too_many`
         (feeds or chains) or `bad_chain`.
         """
-        while True:
-            try:
-                with self._track_write_failure(chain):
-                    refuse_if_stalled("journal_full")
-                    result = await self._jobs.run(lambda: self._merge(chain, runs), durable)
-                break
-            except Refused as error:
-                # Whatever filled the disk may take the freed space first, so one retry isn't enough.
-                if error.code != "journal_full" or not await self.make_room(chain, runs):
-                    raise
-                logger.debug("retrying a write of received records after freeing disk space")
-
-        if result.behind and chain in self.unwritable:
-            # These runs follow records that the disk refused earlier, so they can't be stored either.
-            await self.make_room(chain, runs)
+        with self._track_write_failure(chain):
+            refuse_if_stalled("journal_full")
+            result = await self._jobs.run(lambda: self._merge(chain, runs), durable)
         if result.added:
             self.unwritable.discard(chain)
         return result

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import sqlite3
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from math import ceil
 from pathlib import Path
@@ -98,10 +98,6 @@ class _FileDamaged(sqlite3.DatabaseError):
     """Raised if SQLite's own check finds the structure of the file damaged."""
 
 
-async def _make_no_room(chain: str, runs: Sequence[RecordRun]) -> bool:
-    return False
-
-
 class FeedWriter(FeedReader):
     """The base class of `FeedStore` that implements the blocking database writes, for the writer thread.
 
@@ -125,8 +121,6 @@ class FeedWriter(FeedReader):
         """Messages about feeds that continue in a format which this build does not read, by chain and writer."""
         self.unwritable: set[str] = set()
         """Chains whose latest write failed, so that this node's copy may be outdated."""
-        self.make_room: Callable[[str, Sequence[RecordRun]], Awaitable[bool]] = _make_no_room
-        """Called with received records that couldn't be written. Returns True if it freed disk space for them."""
         self.changed: Topic[[str]] = Topic()
         """Called on the event loop when a chain has new records."""
         self._identity = identity

@@ -229,7 +229,7 @@ class AccessSync:
         """Exchanges records with a member, and returns its problem unless it has stored those with these ids."""
         lagging = partial(LaggingHost, id_text(member.id), member.record.name)
         if not _has_access_set(member):
-            return lagging(True, versions.other_version(member.record.name))
+            return None  # It gets revocations through the admin chain.
         exchange = await self._exchange_with(member)
         if isinstance(exchange, QuarterdeckError):
             return lagging(False, str(exchange))

@@ -114,7 +114,7 @@ class SshJoin:
         assert node is not None
         request = KnockRequest(node=self._context.id.to_bytes(8, "big"), body=effect.body)
         try:
-            if not self._access.is_member(node) or not link.login.has_proven_mesh_key:
+            if not self._pool.swim.admits(node) or not link.login.has_proven_mesh_key:
                 return False
             body = (await link.call(KNOCK, request, TIMEOUT_S)).get("body")
             if not body:
@@ -138,7 +138,7 @@ class SshJoin:
         assert node is not None
         try:
             await self._sync.exchange_over(link)
-            if self._access.is_member(node) and self._access.is_member(identity.id):
+            if self._pool.swim.admits(node):
                 await self._ring.exchange_over(link)
         finally:
             link.abort()

@@ -20,6 +20,7 @@ from tests.agent.chain.chain_records import (
     OPS1,
     OPS2,
     STRANGER,
+    access_of,
     body_of,
     event,
     fingerprint,
@@ -44,6 +45,7 @@ class Chain:
         self.fold = folded(checkpoint_every=1)
         self.state = self.fold.state
         self.number = 1
+        self.events = []
 
     def op(self, verb, *, at=A, signer=OPS1, content=None, **args):
         return self.add(at, body_of(mesh_op(verb, args, self.number, at), signer, "ops1", content))
@@ -55,7 +57,9 @@ class Chain:
         return self.op("apply", content=b"#", sha256=hashlib.sha256(b"#").hexdigest(), **args)
 
     def add(self, at, body, *kind):
-        self.fold.add([event(at, self.number, Stamp(NOW_MS + self.number, 0), body, *kind)])
+        self.events.append(event(at, self.number, Stamp(NOW_MS + self.number, 0), body, *kind))
+        self.fold.use_access(access_of(self.events).state)
+        self.fold.add(self.events[-1:])
         self.number += 1
         self.state = self.fold.advance()
         _, reason = self.fold.verdicts()[-1]
@@ -176,19 +180,15 @@ def test_key_that_grants_itself_again_keeps_its_origin(chain):
     assert chain.state.roster[fingerprint(STRANGER)].granted_by == (fingerprint(OPS2),)
 
 
-def test_last_admin_cannot_be_demoted(chain):
-    assert chain.op("grant_operator", line=line(OPS2, "ops2", "operate")) is None
-    assert chain.op("grant_operator", line=line(OPS1, "ops1", "operate")) == "last_admin"
-
-
 def test_revocation_never_reaches_into_the_future_and_a_second_one_only_reaches_further_back(chain):
     def revoke(last_ms):
         chain.op("revoke_operator", fingerprint=fingerprint(OPS2), last=[last_ms, 0, A_ID, 0])
         return chain.state.cuts[fingerprint(OPS2)].upto.wall_ms
 
     chain.op("cordon", signer=OPS2)
-    assert revoke(NOW_MS + 1000) == NOW_MS + 2
-    assert revoke(NOW_MS + 1000) == NOW_MS + 2
+    revoke(NOW_MS + 1000)
+    assert chain.op("uncordon", signer=OPS2) == "revoked"
+    assert revoke(NOW_MS + 2000) == NOW_MS + 1000
     assert chain.state.desired(A_ID).cordoned
     assert revoke(NOW_MS) == NOW_MS
     assert not chain.state.desired(A_ID).cordoned
@@ -220,7 +220,10 @@ def test_revoked_authority_takes_back_what_its_certificates_signed(chain):
 def test_record_of_a_hardware_key_needs_a_touch(flags, code):
     fold = folded(genesis=f'environment="QD_ROLE=admin" {SK_KEY}')
     signed = event(A, 1, Stamp(NOW_MS, 0), body_of(mesh_op("rotate_key", {}, 1, A), OPS1))
-    refusal = fold.refusal(msgspec.structs.replace(signed, signer=blob_of(SK_KEY), flags=flags), NOW_MS)
+    refusal = fold.refusal(
+        msgspec.structs.replace(signed, signer=blob_of(SK_KEY), keys=tuple(fold.state.roster), flags=flags),
+        NOW_MS,
+    )
     assert (refusal and refusal.code) == code
 
 

@@ -7,6 +7,7 @@ import subprocess
 from datetime import datetime
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import click
 import pytest
@@ -379,6 +380,15 @@ class Answering:
         """Returns an empty list, because the mesh has no contacts or secrets."""
         return [{"rows": []}]
 
+    def for_mesh(self, mesh: str) -> Answering:
+        return self
+
+    async def verify_agent(self, warn: object) -> None:
+        pass
+
+    def access_sync(self) -> None:
+        return None
+
     audit = Client.audit
     fetch = Client.fetch
     _request_list = Client._request_list
@@ -409,6 +419,7 @@ def qd(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: pytest.CaptureFi
     from tui.cli.commands.access import operators
     from tui.cli.commands.monitor import audit
     from tui.cli.run_command import run_command
+    from tui.ops.access_change import Spread
     from tui.ops.scope import Scope
 
     client = Answering()
@@ -426,6 +437,8 @@ def qd(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: pytest.CaptureFi
     monkeypatch.setattr(Scope, "attach", attach)
     monkeypatch.setattr("tui.cli.lists.connect_to_mesh", lambda scope, mesh: attach(scope))
     monkeypatch.setattr("tui.keys.signers.find_signer", find_signer)
+    monkeypatch.setattr("tui.client.access_sync.login_fingerprints", AsyncMock(return_value=()))
+    monkeypatch.setattr("tui.ops.access_change.spread", AsyncMock(return_value=Spread()))
 
     def run(*words: str) -> tuple[int, str, str]:
         program = click.Group("qd", commands={"audit": audit.audit, "operators": operators.operators})
@@ -528,10 +541,10 @@ def test_row_of_an_op_on_the_mesh_has_its_subject_and_reason(verb, args, result,
     assert without_bytes(row).keys() == row.keys() - {"message", "signature"}
 
 
-def test_revoked_key_of_the_genesis_is_listed_once_and_keeps_its_granters() -> None:
+def test_revoked_key_keeps_its_granters() -> None:
     grant, _ = parse_grant(line(OPS2, "ops2"), granted_by=("SHA256:x",))
     key = grant.fingerprint
     cut = Revocation(key, BEGINNING, "ops1", None, BEGINNING, held=grant)
-    for cuts, role in (({}, "admin"), ({key: cut}, None)):
-        (row,) = operator_rows(AdminState(roster={key: grant}, cuts=cuts), {})
+    for state, role in ((AdminState(roster={key: grant}), "admin"), (AdminState(cuts={key: cut}), None)):
+        (row,) = operator_rows(state, {})
         assert (row["role"], row["granted_by"]) == (role, ["SHA256:x"])

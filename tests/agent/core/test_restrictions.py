@@ -51,7 +51,8 @@ METHODS_WITHOUT_EFFECT = {
         evict confirm migrate keep_copies kept_copy snapshot newest_snapshot offer_snapshot secret_values keep_secret
         check_news kept_checks job_lacks reads_spec""",
     "keep the mesh connected": """push_pull gossip by_relay echo keyring watched_meshes machine inventory ages
-        connect_back relay arrive directory backbone_push_pull knock admission join greet own_greet access spread_access unsigned_nodes""",
+        connect_back relay arrive directory backbone_push_pull knock admission join greet own_greet
+        access spread_access unsigned_nodes inviter join_keys joined_access""",
 }
 SPEC_TABLES = {
     "daemon": Effect.RUN_PROGRAMS,

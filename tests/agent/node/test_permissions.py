@@ -104,7 +104,7 @@ METHODS: dict[str, set[str]] = {
     "mask_secrets": OPERATING,
     **dict.fromkeys(("own_contacts", "own_test_contact", "secret_values", "keep_secret"), MEMBER),
     **dict.fromkeys(("own_operators", "own_waiting", "own_kept_out"), MEMBER),
-    **dict.fromkeys(("spread_access", "unsigned_nodes"), PEOPLE),
+    **dict.fromkeys(("spread_access", "unsigned_nodes", "inviter"), PEOPLE),
     **dict.fromkeys(("nodes", "meshes", "watch", "resolve", "doctor", "keys", "operators", "audit"), PEOPLE),
     **dict.fromkeys(
         ("daemons", "disks", "hardware", "failures", "others_events", "past", "history", "chains", "holders"),
@@ -153,6 +153,8 @@ METHODS: dict[str, set[str]] = {
     "join": {"newcomer"},
     "knock": {"holder of the mesh's key"},
     "access": MEMBER | PEOPLE | {"holder of the mesh's key", "returning node"},
+    "join_keys": {"admin"},
+    "joined_access": {"newcomer"},
     "keyring": MEMBER | {"returning node"},
     "backbone_push_pull": {"backbone"},
 }
@@ -281,7 +283,7 @@ OPS: dict[str, Need] = {
     "run": Need("admin", HERE, {"argv": ["uptime"]}),
     "copy": Need("admin", HERE, {"path": "/etc/motd", "hash": HASH, "list": HASH, "size": 1, "mode": 420}),
     "confirm": Need("admin", HERE, {"ids": ["k3f9a2"]}),
-    "invite": Need("admin", HERE, {"ttl_ms": 1000}),
+    "invite": Need("admin", EVERYWHERE, {"ttl_ms": 1000, "pub": bytes(32)}),
     "append": Need("append", EVERYWHERE, {"chain": "log", "sha256": HASH}),
     "put": Need(
         "operate", EVERYWHERE, {"name": "file", "hash": HASH, "list": HASH, "size": 1, "replicas": 2}
@@ -415,7 +417,7 @@ class World:
             return
         if verb in ("run", "copy", "confirm"):
             return  # its target alone has it on record
-        if VERBS[verb].changes_access and verb != "invite":
+        if VERBS[verb].changes_access:
             for why in self.access.merged([AccessRecord(message, armored)]).refused:
                 raise why
             return

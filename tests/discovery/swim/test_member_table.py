@@ -102,7 +102,7 @@ def test_expelled_member_returns_only_when_admitted_and_with_a_higher_incarnatio
     assert of(Evicted, node.call(node.swim.expel, ID[1]))
     assert not sent(node.tell(1, wire.Hello(4, update(1, incarnation=2).record)))
     node.tell(2, update(1, incarnation=2), update(0))
-    assert node.swim.counters == {"not_admitted": 3}
+    assert node.swim.counters == {"not_admitted": 2}
     admitted.add(ID[1])
     node.tell(2, update(1))
     assert ID[1] not in node.swim.members

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from unittest.mock import Mock
 
+import msgspec
 import pytest
 
 from agent.chain.admin.admin_fold import AdminFold, checkpoint_key
@@ -11,10 +12,9 @@ from agent.chain.admin.admin_state import genesis_roster
 from agent.chain.admin.genesis import (
     SavedRevocation,
     initial_state,
-    with_revocation,
     without_redundant_admins,
 )
-from agent.chain.hlc import Position, Stamp
+from agent.chain.hlc import Stamp
 from agent.chain.journal.journal import Journal
 from agent.mesh.admission.bootstrap import create_mesh
 from agent.mesh.admission.genesis_file import (
@@ -103,6 +103,11 @@ def record(number, verb, args, signer):
     return event(NODES[0], number, Stamp(at_ms, 0), body_of(message, signer))
 
 
+def with_revocation(genesis, revocation, admin_line):
+    rows = [*genesis.splitlines(), f"#qd-revoked {msgspec.json.encode(revocation).decode()}"]
+    return "\n".join([*rows, f"#qd-admin {admin_line}" if admin_line else "", ""])
+
+
 GRANT = record(1, "grant_operator", {"line": line(OPS2, "ops2")}, OPS1)
 LATE_GRANT = record(3, "grant_operator", {"line": line(STRANGER, "stranger")}, OPS1)
 SAVED = with_revocation(
@@ -136,14 +141,6 @@ def test_saved_revocation_changes_nothing_for_a_node_that_has_the_chain(revoker)
 def test_saved_revocation_is_a_comment_for_released_versions_and_voids_checkpoints():
     assert genesis_roster(SAVED) == genesis_roster(GENESIS)
     assert checkpoint_key("alpha", SAVED) != checkpoint_key("alpha", GENESIS)
-
-
-def test_revocation_is_saved_once_and_adds_an_admin_only_in_place_of_a_first_key():
-    again = SavedRevocation(fingerprint(OPS1), GRANT.position, "ops2", None)
-    assert with_revocation(SAVED, again, line(OPS2, "ops2")) == SAVED
-    of_later_key = SavedRevocation(fingerprint(STRANGER), Position(0, 0, 0, 0), "ops2", None)
-    state = initial_state(with_revocation(GENESIS, of_later_key, line(OPS2, "ops2")))
-    assert (set(state.roster), set(state.cuts)) == ({fingerprint(OPS1)}, {fingerprint(STRANGER)})
 
 
 @pytest.mark.parametrize(

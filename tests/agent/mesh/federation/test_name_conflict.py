@@ -46,8 +46,12 @@ class Site:
         self.admits_others = True
         self.asked_to_admit = 0
 
+        def is_removed(node: int) -> bool:
+            self.asked_to_admit += 1
+            return not self.admits_others
+
         swim: Any = SimpleNamespace(members={})
-        self.namesakes = NameConflicts(me, self.port, swim, ring, seeds, lambda node: not self.admits_others)
+        self.namesakes = NameConflicts(me, self.port, swim, ring, seeds, is_removed)
         self._running = asyncio.create_task(self.namesakes.run())
 
     def close(self) -> None:

@@ -70,7 +70,7 @@ class Bench:
             cast(Any, me),
             self.life,
             cast(Any, engine),
-            invitations=none,
+            invitations=Mock(),
             keys=none,
             tags=cast(Any, SimpleNamespace(check=None)),
         )
@@ -306,7 +306,6 @@ OTHER = id_text(NODES[1].id)
 def handle(verb: str, **args: Any) -> tuple[str | None, list[Any]]:
     """Runs the steps of an op. Returns the code of its refusal, and the calls that reached the parts of the node."""
     parts = AsyncMock()
-    parts.reserve_token = Mock()
     parts.check = Mock(side_effect=Refused("role", "this tag needs an admin"))
     engine = Mock()
     own = NodeHandlers(None, None, engine, invitations=parts, keys=parts, tags=parts)
@@ -341,6 +340,5 @@ def test_op_is_refused_by_the_check_of_its_verb(verb: str, args: dict, code: str
     assert handle(verb, **args)[0] == code
 
 
-def test_rotation_and_invitation_get_their_signed_durations() -> None:
+def test_rotation_gets_its_signed_duration() -> None:
     assert handle("rotate_key", retire_ms=1000) == (None, [call.rotate(1000, "ops1", ulid(1))])
-    assert handle("invite", ttl_ms=2000) == (None, [call.reserve_token(ulid(1), 2000, "ops1")])

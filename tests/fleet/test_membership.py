@@ -1,0 +1,121 @@
+"""Who is a member: real agents that are restored, removed, or have only the mesh key."""
+
+from __future__ import annotations
+
+import json
+import shutil
+
+import pytest
+
+from agent.chain.admin.access_record import signed_record
+from agent.mesh.admission.access_file import AccessFile
+from agent.mesh.admission.keyring import KeyFile
+from agent.process.event_log import wall_ms
+from agent.process.home import read_identity
+from tests.fleet.machines import (
+    MESH,
+    Machine,
+    Site,
+    fingerprint,
+    lock_out,
+    members,
+    role_at,
+    wait_for_members,
+    wait_for_role,
+)
+from tests.waiting import wait_until
+
+SPEC = '[[daemon]]\nname = "shop"\ncommand = ["sleep", "900"]\non = "node=web-2"\n'
+
+
+def mesh_key(machine: Machine) -> bytes:
+    return KeyFile(machine.files.mesh_key_file(MESH), MESH).read(wall_ms()).ring.primary
+
+
+def restore(host: Machine, snapshot: Machine) -> None:
+    host.own.stop()
+    shutil.rmtree(host.home)
+    shutil.copytree(snapshot.home, host.home)
+
+
+def running_daemons(host: Machine) -> int:
+    return host.rows(host.own)[host.name]["daemons"]["running"]
+
+
+@pytest.mark.main_path
+def test_host_restored_from_before_a_lock_out_rejoins_by_itself_and_refuses_the_key(site: Site) -> None:
+    web_1, web_2 = site.deploy("web-1", "web-2")
+    key = site.new_key("bob")
+    site.desk.grant(key, "admin")
+    wait_for_role([web_2.own], key, "admin")
+    snapshot = site.copy(web_2, "snapshot")
+    lock_out(site.desk, "operators", "revoke", "bob")
+    site.desk.set_secret("db", "after the theft")
+
+    restore(web_2, snapshot)
+    assert mesh_key(web_2) != mesh_key(web_1)
+    web_2.own.start()
+
+    wait_for_members(web_1.own, web_2.own)
+    assert role_at(web_1.own, key) is role_at(web_2.own, key) is None
+    wait_until(lambda: web_2.has_secret("after the theft"), "the restored host has the new secret")
+
+
+def test_restored_host_on_which_the_thief_revoked_the_owner_gets_no_key_or_secret(site: Site) -> None:
+    web_1, web_2 = site.deploy("web-1", "web-2")
+    key = site.new_key("bob")
+    site.desk.grant(key, "admin")
+    wait_for_role([web_2.own], key, "admin")
+    snapshot = site.copy(web_2, "snapshot")
+    site.desk.ok("operators", "revoke", "bob", "--yes")
+    restore(web_2, snapshot)
+    fields = {"fingerprint": fingerprint(site.desk.key), "last": [2**50, 0, "0" * 16, 0]}
+    counter = signed_record(read_identity(key, "key"), "revoke_operator", MESH, fields, wall_ms() - 60_000)
+    assert AccessFile(web_2.files, MESH).add([counter]).added
+    site.desk.set_secret("db", "after the theft")
+
+    web_2.own.start()
+
+    wait_until(
+        lambda: "disagrees with this node" in web_1.qd("doctor").stdout, "qd doctor reports the conflict"
+    )
+    assert (role_at(web_1.own, site.desk.key), role_at(web_1.own, key)) == ("admin", None)
+    assert not web_2.has_secret("after the theft")
+
+
+@pytest.mark.parametrize("is_online", [True, False])
+def test_removed_host_learns_of_it_and_stops_its_daemons(site: Site, is_online: bool) -> None:
+    web_1, web_2 = site.deploy("web-1", "web-2")
+    (site.folder / "spec.toml").write_text(SPEC)
+    site.desk.ok("apply", str(site.folder / "spec.toml"), "--yes")
+    wait_until(lambda: running_daemons(web_2) == 1, "the daemon runs")
+    if not is_online:
+        web_2.own.stop()
+
+    lock_out(site.desk, "forget", "web-2")
+    if not is_online:
+        web_2.own.start().wait("node.ready")
+
+    wait_until(lambda: AccessFile(web_2.files, MESH).read().state.removed, "web-2 has stored its removal")
+    wait_until(lambda: running_daemons(web_2) == 0, "the daemon has stopped")
+    assert (members(web_1.own), members(web_2.own)) == ({"web-1"}, {"web-2"})
+    assert mesh_key(web_2) != mesh_key(web_1)
+
+
+def test_mesh_key_alone_gives_nothing_until_an_admin_admits_the_node(site: Site) -> None:
+    (web_1,) = site.deploy("web-1")
+    site.desk.set_secret("db", "only for members")
+    copy = site.enrol("copy", admitted=False)
+    copy.start_node("copy", peers=[web_1.own]).wait("node.ready")
+
+    wait_until(lambda: "copy" in site.desk.ok("admit"), "the node is listed as waiting")
+    assert "qd admit copy" in site.desk.qd("doctor").stdout
+    assert [row["name"] for row in json.loads(copy.ok("nodes", "--json"))] == ["copy"]
+    node_key = copy.files.node_dir(MESH, "copy") / "identity_ed25519"
+    assert role_at(web_1.own, node_key, "member") is role_at(web_1.own, node_key, "node") is None
+    assert not copy.has_secret("only for members")
+
+    site.desk.ok("admit", "copy", "--yes")
+
+    wait_for_members(web_1.own, copy.own)
+    wait_until(lambda: copy.has_secret("only for members"), "the admitted node has the secret")
