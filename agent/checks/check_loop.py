@@ -112,6 +112,7 @@ class CheckLoop:
         self._recent_changes = 0
         for stored in self.files.read():
             self.node.restore(stored, now())
+        context.journal.problems += self.files.problems
         self._tasks.keep_running(self._run)
 
     def set_checks(self, checks: Sequence[CheckSpec]) -> None:

@@ -83,7 +83,10 @@ def make_data_service(
         emit=context.events.emit,
     )
     puts = NodePutPolicy(context, engine, chains.authority, ops)
-    return DataService(context.folder.path / "artifacts", data, puts, RecordFlags(swim), chains=chains.users)
+    folder = context.folder.path / "artifacts"
+    service = DataService(folder, data, puts, RecordFlags(swim), chains=chains.users)
+    chains.data_loss.lost_files = service.lost_files
+    return service
 
 
 class RecordFlags:

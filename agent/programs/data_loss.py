@@ -222,7 +222,7 @@ class DataLoss:
         if names := self._lost_names(holdings.secrets, self._state.secrets, is_alone):
             losses.append(f"secret {some_names(names)} (`qd secrets set {names[0]}`)")
         if names := sorted(self.lost_files() - holdings.accepted_files):
-            losses.append(f"stored file {some_names(names)} (`qd put FILE --name {names[0]}`)")
+            losses.append(f"stored file {some_names(names)} (`qd put FILE`)")
         return losses
 
     def _apply_command(self, sha256: str) -> str:

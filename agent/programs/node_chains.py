@@ -215,9 +215,10 @@ class NodeChains:
         backup = self._spec_backup.load()
         if backup is not None and backup != self.spec:
             self.spec = backup
-            reason = "the chain with this spec was lost; this node uses its own copy: apply the spec again"
+            reason = "the chain with this spec was lost; this node uses its own copy; see `qd status`"
             self._context.events.emit("spec.kept", reason=reason)
             self._topics.spec_accepted.publish(backup)
+            self._admin_changed.set()  # a new spec resets the alerts' contacts, which may be lost too
 
     async def follow_admin_chain(self) -> None:
         """Applies new records of the admin chain to this node until cancelled. Reports any chain damage once."""

@@ -56,7 +56,8 @@ KEPT_STATE = frozenset(
     {
         *("identity_ed25519", "identity_ed25519.pub", "lock"),
         *("journal.db", "journal.db-wal", "chains.db", "chains.db-wal"),
-        *("artifacts", "checks", "events.json", "hardware.json", "last_copies", "secrets"),
+        *("artifacts", "checks", "events.json", "hardware.json", "last_copies"),
+        *("secrets", "deleted_secrets", "tags.json"),
     }
 )
 """The entries of a node's folder that are kept. Others, such as `unconfirmed` and `jobs`, can hold commands."""

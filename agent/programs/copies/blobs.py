@@ -91,6 +91,10 @@ class BlobStore:
         self.reserve_bytes = reserve_bytes
         self.counters: Counter[str] = Counter()
         """Counts entries (`kept`, `dropped`, `bad_entry`), files (`stray`, `quarantined`, `mended`) and `bad_chunk`."""
+        self.unreadable_names: set[str] = set()
+        """Names of the artifacts whose metadata is in the quarantine."""
+        self.unnamed_blobs: set[str] = set()
+        """Hashes of the blobs that were in the quarantine at the start, and belonged to no artifact."""
         self._entries: dict[str, ArtifactEntry] = {}
         self._sizes: dict[str, int] = {}
         """Size of each complete blob by hash."""
@@ -128,6 +132,7 @@ class BlobStore:
                 logger.debug("quarantining the entry %s: %s", path.name, type(error).__name__)
                 self.counters["bad_entry"] += 1
                 path.replace(self.folder / "quarantine" / path.name)
+        self.unreadable_names = {path.stem for path in self.folder.glob("quarantine/*.json")}
 
         for path in (self.folder / "blobs").iterdir():
             if is_hash(path.name):
@@ -135,7 +140,9 @@ class BlobStore:
         for entry in list(self._entries.values()):
             if self._sizes.get(entry.hash, entry.size) != entry.size:
                 self.quarantine(entry.hash)
-        self._delete_unnamed()
+        self._clear_unnamed()
+        quarantined = {path.name for path in self.folder.glob("quarantine/*") if is_hash(path.name)}
+        self.unnamed_blobs = quarantined - {entry.hash for entry in self._entries.values()}
 
     # --- names
 
@@ -164,6 +171,10 @@ class BlobStore:
                 raise disk_errors.disk_refusal(error, f"artifact {entry.name}") from error
             self._entries[entry.name] = entry
             self.counters["kept"] += 1
+            self.unreadable_names.discard(entry.name)
+            self.unnamed_blobs.discard(entry.hash)
+            with log_and_ignore(logger, "deleting a damaged entry", OSError):
+                (self.folder / "quarantine" / f"{entry.name}.json").unlink(missing_ok=True)
             if previous is not None and previous.hash != entry.hash:
                 self._delete_if_unnamed(previous.hash)
 
@@ -332,12 +343,13 @@ class BlobStore:
             if now_s - path.stat().st_ctime > retention(ABANDONED_S):
                 path.unlink()
 
-    def _delete_unnamed(self) -> None:
-        """Deletes blobs and chunk lists that belong to no artifact, which a crash can leave behind."""
+    def _clear_unnamed(self) -> None:
+        """Deletes the chunk lists that belong to no artifact. Such a blob is quarantined: it may have lost its name."""
         named = {entry.hash for entry in self._entries.values()}
         for folder in ("blobs", "lists"):
             for path in (self.folder / folder).iterdir():
                 if path.name not in named:
                     self.counters["stray"] += 1
-                    self._sizes.pop(path.name, None)
+                    if folder == "blobs" and is_hash(path.name):
+                        self.quarantine(path.name)
                     path.unlink(missing_ok=True)

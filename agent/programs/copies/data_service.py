@@ -288,6 +288,16 @@ class DataService:
         """
         return await self.replica_actions.dispatch(action)
 
+    def lost_files(self) -> set[str]:
+        """Returns the names of the stored files that this node should have, and of which no intact copy is known."""
+        without_content = {entry.name for entry in self.store.entries() if not self.store.has(entry.hash)}
+        own = {self._context.node_id}
+        names = without_content | self.store.unreadable_names
+        # Without its name, a file can't be looked up among other nodes' copies.
+        if not names and self._live_members <= own:
+            return {f"artifacts/quarantine/{hash}" for hash in self.store.unnamed_blobs}
+        return {name for name in names if own.issuperset(self.holdings.holders(("artifact", name)))}
+
     def counters(self) -> dict[str, int]:
         """Returns the counters of all components, with keys of the form `data.COMPONENT.NAME`."""
         by_component: dict[str, Counter[str]] = {
