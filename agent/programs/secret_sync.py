@@ -34,7 +34,7 @@ from discovery.identity import id_text
 from discovery.links import Handler, Link
 from discovery.member import Member
 from discovery.rpc import Empty
-from discovery.versions import secrets_withheld
+from discovery.versions import may_get_new_secrets, secrets_withheld
 
 logger = logging.getLogger(__name__)
 
@@ -135,11 +135,11 @@ class SecretSync:
         def request(member: Member) -> KeepSecretRequest:
             return {"envelope": self._store.envelope_for(digest, member.record.pub)}
 
-        holders = (member for member in self._holders() if self._permitted(member, [digest]))
-        eligible = [member for member in holders if self._may_send_to(member)]
-        others = _sample(eligible, PUSH_FANOUT)
-        if not others:
+        permitted = (member for member in self._holders() if self._permitted(member, [digest]))
+        eligible = [member for member in permitted if not self._needs_upgrade(member)]
+        if not eligible:
             return True
+        others = _sample([member for member in eligible if self._may_get_secrets(member.id)], PUSH_FANOUT)
         responses = await self._fanout.call_all(others, KEEP_SECRET, request, CALL_TIMEOUT_S, needs=None)
         return bool(responses.received)
 
@@ -160,23 +160,25 @@ class SecretSync:
         stored = [*(state.secrets[name] for name in names), *state.contacts.values()]
         return {each.sha256 for each in stored}.intersection(digests)
 
-    def _may_send_to(self, member: Member) -> bool:
-        return self._may_get_secrets(member.id)
+    def _needs_upgrade(self, member: Member) -> bool:
+        return not may_get_new_secrets(member.record, after_removal=self._state.has_removal)
 
     def excluded_hosts(self) -> list[str]:
         """Returns the names of the live hosts that get no values until they are upgraded."""
-        return [member.record.name for member in self._holders() if not self._may_send_to(member)]
+        return [member.record.name for member in self._holders() if self._needs_upgrade(member)]
 
     async def _handle_fetch(self, link: Link, request: SecretValuesRequest) -> SecretValuesResponse:
         caller = next((member for member in self._holders() if member.id == link.login.node), None)
         if caller is None:
             logger.debug("request for secrets refused: the caller is not a live host that may store them")
             raise Refused("max_role", "only hosts with max_role admin receive secrets and contacts")
-        if not self._may_send_to(caller):
+        if self._needs_upgrade(caller):
             logger.debug(
                 "request for secrets refused: the caller runs another version, and a host was removed"
             )
             raise Refused("old_build", secrets_withheld(caller.record.name))
+        if not self._may_get_secrets(caller.id):
+            raise Refused("busy", "the caller hasn't yet confirmed that it stores all removals; try again")
         digests = self._permitted(caller, request["digests"])
         envelopes = (self._store.envelope_for(digest, caller.record.pub) for digest in digests)
         return {"envelopes": [envelope for envelope in envelopes if envelope is not None]}

@@ -59,9 +59,9 @@ class PastUsage:
         journal = self._chains.journal
         store = self._chains.store
         copies = departed_feeds(self._swim, store) if query.nodes is None else copied_feeds(store)
-        if not role_suffices(requester.get().mesh_role, OPERATE):
-            copies = []
-        feeds: list[tuple[int, Source, Feed]] = [(node, store, feed) for node, feed in copies]
+        feeds: list[tuple[int, Source, Feed]] = []
+        if role_suffices(requester.get().mesh_role, OPERATE):
+            feeds = [(node, store, feed) for node, feed in copies]
         rows = []
         for node, source, feed in [(self._context.id, journal, journal.feed()), *feeds]:
             if (query.nodes is None or id_text(node) in query.nodes) and self._max_role(node) != OBSERVE:

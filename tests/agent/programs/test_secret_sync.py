@@ -15,6 +15,7 @@ from agent.secrets.envelope import digest_of, seal
 from agent.secrets.secret_store import SecretStore
 from agent.spec.spec_file import DaemonSpec, FleetSpec
 from discovery.identity import id_text
+from discovery.versions import LEVEL
 from tests.agent.chain.chain_records import NODES
 from tests.refusals import refusal_code
 
@@ -32,7 +33,7 @@ class Host:
 
     def __init__(self, folder, identity):
         self.id = identity.id
-        self.record = Mock(kind="compute", max_role="admin", is_host=True, pub=identity.pub)
+        self.record = Mock(kind="compute", max_role="admin", level=LEVEL, is_host=True, pub=identity.pub)
         self.record.name = "web"
         self.link = SimpleNamespace(login=SimpleNamespace(node=self.id))
         self.store = SecretStore(folder, identity, holder=True)
@@ -78,14 +79,19 @@ def test_console_or_limited_host_gets_no_value_asked_or_unasked(hosts, limit):
     )
 
 
-def test_host_that_lacks_a_removal_gets_no_value(hosts):
+@pytest.mark.parametrize(
+    ("level", "excluded", "code"), [(LEVEL, [], "busy"), (LEVEL - 1, ["web"], "old_build")]
+)
+def test_host_that_may_not_enforce_a_removal_gets_no_value(hosts, level, excluded, code):
     holder, other = hosts
+    other.record.level = level
     holder.outdated.add(other.id)
-    asyncio.run(holder.sync.spread(SECRET.sha256))
+    holder.sync.admin_changed(replace(STATE, removed={id_text(7)}))
+    assert asyncio.run(holder.sync.spread(SECRET.sha256)) == bool(excluded)
     assert not other.store.has(SECRET)
-    assert holder.sync.excluded_hosts() == ["web"]
+    assert holder.sync.excluded_hosts() == excluded
     fetch = holder.sync.methods()["secret_values"]
-    assert refusal_code(fetch, other.link, {"digests": [SECRET.sha256]}) == "old_build"
+    assert refusal_code(fetch, other.link, {"digests": [SECRET.sha256]}) == code
 
 
 def naming(host):
