@@ -7,6 +7,7 @@ import pytest
 
 from agent.host.services.containers import container_exit_causes
 from agent.host.services.systemd.systemd_services import SystemdServices
+from agent.host.services.systemd.unit_ends import monotonic_us
 from agent.host.services.systemd.unit_sweep import REVISITS_MAX
 from discovery.errors import Unreachable
 from tests.agent.host.services.fake_engine import container_engine
@@ -192,6 +193,14 @@ def test_idle_job_that_has_blocked_two_runs_alerts_until_it_ends(host, schedule,
         assert host.failing == {}
 
     play(host, scenario)
+
+
+def test_job_that_waits_for_another_unit_hangs_too(host):
+    host.install_job(JOB, "*-*-* *:*:00")
+    host.units[JOB]["Job"] = [7, "/"]
+    host.units["backup.timer"] |= {"SubState": "running", "StateChangeTimestampMonotonic": monotonic_us()}
+    play(host, lambda: asyncio.sleep(175 + ALERT_S))
+    assert alerted(host) == [JOB]
 
 
 def test_busy_job_alerts_after_a_day(host):

@@ -62,8 +62,9 @@ class ProblemUnits:
         restarted = await self._restarted_units(manager)
         units = list({unit.name: unit for unit in (*failed, *restarted)}.values())
 
-        known = {unit: self._descriptions[unit] for unit in units if unit in self._descriptions}
-        self._descriptions = known
+        known = self._descriptions  # changed in place, because a client's request may be adding to it too
+        for unit in known.keys() - units:
+            del known[unit]
         settled = {unit for unit, each in known.items() if each.is_settled and is_unchanged}
         for unit in self._sweep.due(units, settled):
             known[unit] = await self._describe(manager, unit)

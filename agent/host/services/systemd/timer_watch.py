@@ -93,8 +93,13 @@ class TimerWatch:
         if not name.endswith(SUFFIX):
             return name, None
         path = await manager.load_unit(name)
-        sub, began_us = await manager.get_all(path, "Unit.SubState", "Unit.InactiveExitTimestampMonotonic")
-        is_running = began_us and sub.startswith(("condition", "start", "running"))
+        sub, began_us, (job_id, _) = await manager.get_all(
+            path, "Unit.SubState", "Unit.InactiveExitTimestampMonotonic", "Unit.Job"
+        )
+        is_queued = bool(job_id) and sub in ("dead", "failed")  # it waits for another unit, such as a mount
+        if is_queued:
+            (began_us,) = await manager.get_all(timer.path, "Unit.StateChangeTimestampMonotonic")
+        is_running = began_us and (is_queued or sub.startswith(("condition", "start", "running")))
         if not is_running or not await runs_to_completion(manager, path):
             return name, None
 
