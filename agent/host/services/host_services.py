@@ -125,9 +125,20 @@ class HostServices:
 
     def _daemon_services(self) -> list[Service]:
         return [
-            _with_daemon_crashes(_daemon_service(row, self._stopped_by), self._crashes(row["name"]))
-            for row in self._daemons()
+            self._with_repeated_crashes(_daemon_service(row, self._stopped_by)) for row in self._daemons()
         ]
+
+    def _with_repeated_crashes(self, daemon: Service) -> Service:
+        crashes = []
+        last_reason = None
+        for ago_ms, run_ms, reason in self._crashes(daemon.name):
+            was_killed = reason.startswith(("killed", "crashed"))
+            # Every restart of an adopted service is recorded, also one by design. If the cause is missing here, the
+            # service's own row has it.
+            if was_killed or reason.startswith("exit status") or self._adopted_by(daemon.name) is None:
+                crashes.append(Crash(-ago_ms, run_ms, was_killed))
+                last_reason = reason
+        return with_repeated_crashes(daemon, repeated_crashes(crashes, 0), last_reason)
 
     def adopting_daemon(self, name: str) -> str | None:
         """Returns the daemon of the spec that manages a unit or container, or None."""
@@ -553,18 +564,6 @@ def visibility_notes(scan: ProcessScan, container_names: Mapping[str, str]) -> l
 def _hides_processes(scan: ProcessScan) -> bool:
     """Returns True if /proc hides other users' processes (`hidepid`). The scan then lacks pid 1."""
     return 1 not in scan.processes and not machine().is_simulated
-
-
-def _with_daemon_crashes(row: Service, crashes: Iterable[tuple[int, int, str]]) -> Service:
-    """Marks a daemon as failing if it crashes repeatedly. `crashes` has (age, length of the run, reason) tuples."""
-    counted = []
-    last_reason = None
-    for ago_ms, run_ms, reason in crashes:
-        # An adopted service may have exited by design. Its unit or container knows, and counts such crashes itself.
-        if not reason.startswith(("ended", "it ended")):
-            counted.append(Crash(-ago_ms, run_ms, was_killed=reason.startswith(("killed", "crashed"))))
-            last_reason = reason
-    return with_repeated_crashes(row, repeated_crashes(counted, 0), last_reason)
 
 
 def _daemon_service(row: OwnDaemon, stopped_by: Callable[[str], str | None]) -> Service:

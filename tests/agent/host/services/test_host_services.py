@@ -226,6 +226,7 @@ def test_stop_warns_that_a_check_will_alert(
         (500, "killed by SIGKILL", True),
         (500, "exit status 1", False),
         (180_000, "it ended; restarted by systemd or its container engine", False),
+        (180_000, "it failed", False),  # an adopted unit that exits with 0, and waits for its restart
     ],
 )
 def test_daemon_that_has_crashed_three_times_within_an_hour_is_failing(
@@ -235,7 +236,7 @@ def test_daemon_that_has_crashed_three_times_within_an_hour_is_failing(
     services = HostServices(
         {"node": "web-1", "node_id": "n1"},
         daemons=lambda: [daemon],
-        adopted=dict,
+        adopted=lambda: {("unit", "web.service"): "web"},
         stopped_by=lambda name: None,
         crashes=lambda name: [(90_000 + number * run_ms, run_ms, reason) for number in (2, 1, 0)],
     )
