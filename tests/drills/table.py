@@ -191,6 +191,8 @@ SERVICES = [
 STORAGE = [
     Drill("disk-full", prepare=s.DATA_DISK, do="fallocate -l 95M /mnt/logs/a", cure="rm /mnt/logs/a",
           rings=disk_full("full, /mnt/logs"), lasts_s=20),
+    Drill("drained-disk-full", prepare=s.DATA_DISK, do=(qd("drain web-3"), "fallocate -l 95M /mnt/logs/a"),
+          cure=("rm /mnt/logs/a", qd("resume web-3")), rings=disk_full("full, /mnt/logs")),
     Drill("no-inodes", prepare=s.DATA_DISK, do="cd /mnt/logs; touch $(seq 190)", cure="rm /mnt/logs/*",
           rings=disk_full("inodes")),
     Drill("nothing-left", prepare=s.DATA_DISK, do="fallocate -l 92M /mnt/logs/a", cure="rm /mnt/logs/*",

@@ -180,12 +180,16 @@ class FullAgent(Agent):
                 Crash(-run_ms - n * every_ms, every_ms, host.id % 2 == 0) for n in range(min(5, restarts + 1))
             ]
             shop = with_repeated_crashes(shop, repeated_crashes(crashes, 0), shop.reason)
+        # On the third host, a flood of workers fails together with the unit.
+        workers = [
+            msgspec.structs.replace(nginx, name=f"worker@{n}", ports=()) for n in range(6 * (host.id == 3))
+        ]
         for reading, row, what in ((self.units, nginx, "unit"), (self.containers, shop, "loop")):
             is_late = host.is_slow and rng.random() < 0.6 and now_s - reading.read_at < SLOW_GAP_S
             if is_late or (reading is self.units and "systemd" in host.wrong):
                 reading.fail(f"{reading.source}: no answer in time")
             else:
-                reading.succeed([row] * (what not in host.removed))
+                reading.succeed([row] * (what not in host.removed) + workers * (what == "unit"))
         found = [mark_stale(row, each.ago_ms) for each in (self.units, self.containers) for row in each.value]
         return self.failing.evaluate(found, now_s)
 

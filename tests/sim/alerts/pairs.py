@@ -9,6 +9,7 @@ from dataclasses import dataclass
 
 import msgspec
 
+from agent.alerts.records.alert_record import is_flood
 from agent.chain.admin.admin_state import Acked, Job
 from agent.core.ops.job_args import ImageArgs, JobArgs
 from agent.jobs.job_state import TURN_MS, HostStep, ImageReport, Progress
@@ -302,6 +303,7 @@ class Pairs:
                     truth.name == name
                     and 0 <= each.at_s - truth.until_s < 200
                     and truth.is_removed != each.alert.removed
+                    and not is_flood(each.alert.key)  # Its end claims no cure.
                 ):
                     yield f"wrong end: {_line(each)}"
             if each.word == "over" and " days" in each.alert.end:
@@ -354,6 +356,9 @@ def _named(each: Arrival) -> set[Name]:
     more = [("no room", host)] * ("nothing left" in (alert.steps or ())) + [("site", host)] * bool(
         alert.checks
     )
+    if is_flood(alert.key):
+        services = (failure.removesuffix(" down") for failure in alert.daemons)
+        more += [(SUBJECTS[name], host) for name in services if name in SUBJECTS]
     return {(what, host), *more}
 
 
