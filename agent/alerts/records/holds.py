@@ -37,9 +37,7 @@ HOST_UNDECIDED = Hold(
     "its host is leaving, doesn't respond, or has only just returned", "that host is dead, or has settled"
 )
 TOO_MANY = Hold("too many alerts are firing", "another alert resolves")
-PLANNED = Hold(
-    "muted by planned work on {}", "that work or its planned time ends; a job's turn after an hour"
-)
+PLANNED = Hold("muted by planned work on {}", "that work ends, or its planned time, by default an hour")
 SILENCED = Hold("silenced", "the silence ends")
 WINDOW = Hold("its host is in a maintenance window", "the window ends, at {}")
 ACKED = Hold("acked by {}", "the alert resolves or gets worse")

@@ -163,6 +163,7 @@ class AlertLoop:
         """Runs all stages of the pipeline once. Returns the monotonic time at which to run again."""
         self._read_rows(_now())
         if not self._alerts.is_settled or self._closing:
+            self._last_owned.clear()  # Another node may send meanwhile, so its records must be fetched afterwards.
             return time.monotonic() + UNSETTLED_S
         await self._update_durable_timers()
         await self._take_over_new_rules()

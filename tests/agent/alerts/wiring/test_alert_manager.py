@@ -125,6 +125,19 @@ async def test_problem_has_one_id_however_the_state_disks_fill(cluster, changes)
 
 
 @virtual_time
+async def test_notifier_that_gets_its_role_back_at_once_repeats_nothing(cluster, monkeypatch):
+    hosts = await cluster.start(DISK, size=2)
+
+    async def refuse(self, chain, kind, body, timeout_s):
+        self.unwritable.add(chain)  # A host learns of its full disk only from a write.
+        raise Refused("journal_full", "the disk is full")
+
+    monkeypatch.setattr(type(hosts[0].chain), "commit", refuse)
+    cluster.rows["disks"] = [disk(2)]
+    assert await cluster.routes(60) == ["n2 to a"]
+
+
+@virtual_time
 async def test_notifier_with_a_stuck_disk_continues_from_memory_and_writes_later(cluster, monkeypatch):
     first, second = await cluster.start(DISK, size=2)
     disk_responds = asyncio.Event()
