@@ -76,7 +76,8 @@ class History:
     def _tick(self, step=None) -> list[str]:
         scene, manual = self.scene, self.manual
         self.world.run(scene.tick * TICK_S - self.world.now_s)
-        if self.steps.end_events() | self._has_pause_changed():
+        has_mute_ended = any(each.muted_until_tick == scene.tick for each in scene.machines.values())
+        if self.steps.end_events() | self._has_pause_changed() | has_mute_ended:
             manual.match_rules()
         manual.update(is_after_step=False)
         if step is not None:

@@ -35,9 +35,12 @@ def _is_watched(scene: Scene, subject: Subject) -> bool:
     return not scene.is_ignored(scene.spec, subject)
 
 
-def _is_check_down(scene: Scene, check: Subject) -> bool:
-    entry = check_entry(scene.spec, check.host)
-    return entry is not None and entry.get("enabled", True) and scene.is_down(check)
+def _is_check(state: str) -> Condition:
+    def holds(scene: Scene, check: Subject) -> bool:
+        entry = check_entry(scene.spec, check.host)
+        return entry is not None and entry.get("enabled", True) and scene.state_of(check) == state
+
+    return Condition("check", holds)
 
 
 def _is_over(percent: int, on: str = "") -> Condition:
@@ -65,7 +68,8 @@ CONDITIONS = {
     "disks used>75": _is_over(75),
     "disks used>97": _is_over(97),
     "disks tag.role=db used>75": _is_over(75, "tag.role=db"),
-    "checks state:down": Condition("check", _is_check_down),
+    "checks state:down": _is_check("down"),
+    "checks state:warning,partial": _is_check("partial"),
     "hardware state:failing": Condition(
         "drive", lambda scene, drive: drive.level and _is_watched(scene, drive)
     ),
@@ -81,6 +85,7 @@ BUILTIN = {
     "disk full": {"when": "disks state:full,read_only,hanging,missing,damaged"},
     "hardware failing": {"when": "hardware state:failing"},
     "check failed": {"when": "checks state:down"},
+    "check warning": {"when": "checks state:warning,partial", "severity": "warning", "for": 600},
     "not watched": {"when": "unwatched lost:yes", "severity": "warning", "for": 900},
 }
 """A `for` of less than a tick is left out."""
@@ -228,6 +233,9 @@ class Manual:
             return True
         if subject.kind == "unit" and scene.is_planned(subject.host):
             return True  # Planned work stops a service without fixing it.
+        is_warning = incident.rule["name"] == "check warning" and incident.may_have_fired is not None
+        if is_warning and _is_check("down").holds(scene, subject):
+            return True  # An outage is no recovery.
         return _matches(scene, incident.rule, subject)
 
     def update(self, *, is_after_step: bool) -> None:

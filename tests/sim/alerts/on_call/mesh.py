@@ -301,7 +301,7 @@ def _check_rows(world: OnCallWorld, check: Subject) -> list[dict[str, Any]]:
     entry = check_entry(world.spec_on_hosts, check.host)
     if entry is None:
         return []
-    state = "disabled" if entry.get("enabled") is False else "down" if scene.is_down(check) else "up"
+    state = "disabled" if entry.get("enabled") is False else scene.state_of(check)
     row = {"name": CHECK_NAMES[check.host], "mesh": "alpha", "kind": "http", "target": entry["url"]}
     row |= {"state": state, "since_ms": world.age_ms(check, state), "every_ms": 20_000}
     row["paused"] = scene.is_paused(entry)

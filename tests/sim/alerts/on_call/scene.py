@@ -18,7 +18,7 @@ LEVELS = {
     "life": (0, 1),
     "unit": (0, 1, 2),  # running, logs errors, failed
     "disk": (50, 80, 91, 100),  # percent used
-    "check": (0, 1),
+    "check": (0, 1, 2),  # up, partial, down
     "drive": (0, 1),
     "gap": (0, 1),
     "boot": (0, 1),
@@ -26,6 +26,7 @@ LEVELS = {
 }
 """The states of each kind of subject, starting with the healthy one."""
 EVENTS = ("boot", "oom")
+PARTIAL = 1
 FAILED = 2
 NAMES = {"unit": "web.service", "disk": "/srv", "drive": "sda", "gap": "docker"}
 IGNORE_KEYS = {
@@ -128,12 +129,18 @@ class Scene:
     def is_down(self, check: Subject) -> bool:
         """A host's check fails with the host, and with the unit that serves its port."""
         if check.host == OUTSIDE:
-            return bool(check.level)
+            return check.level == FAILED
         if self.machines[check.host].is_forgotten:
             return False
         unit = self.subject("unit", check.host)
         has_lost_server = unit.level == FAILED and not self.is_guest(unit)
-        return bool(check.level) or self.is_off(check.host) or has_lost_server
+        return check.level == FAILED or self.is_off(check.host) or has_lost_server
+
+    def state_of(self, check: Subject) -> str:
+        if self.is_down(check):
+            return "down"
+        is_forgotten = check.host != OUTSIDE and self.machines[check.host].is_forgotten
+        return "partial" if check.level == PARTIAL and not is_forgotten else "up"
 
     def is_paused(self, check: Table) -> bool:
         return "pause" in check and self.is_in_window(check["pause"])
