@@ -532,7 +532,7 @@ class Aggregator:
             failed = [key for key in failed if key in status.owners and key not in succeeding]
         elif not succeeding.isdisjoint(failed):
             return ()  # a host that saw the outage now succeeds
-        if state == UP and len(succeeding) >= target.count:
+        if state == UP and len(succeeding) >= target.max_probers:
             return ()  # a full set of other hosts succeeds
         # A provisional result (`is_first`), such as that of a host's first probe, doesn't count.
         reported_hosts = {timed.host for timed in status.results if not timed.result.is_first}

@@ -156,7 +156,7 @@ class CheckNode:
         If a membership change leaves the summary equal, the checks needn't be assigned again. That is the usual case in
         a large mesh.
         """
-        selections = sorted({(target.check.on, target.count) for target in self._targets()})
+        selections = sorted({(target.check.on, target.max_probers) for target in self._targets()})
         pools = [
             roster.candidates(*each) if roster.may_probe(self._me, *each) else None for each in selections
         ]
@@ -199,7 +199,7 @@ class CheckNode:
         The default hosts may probe the checks that have no `on` selector. They exchange network information only with
         each other and with the aggregators, so other hosts don't need their ids.
         """
-        counts = [t.count for t in self._targets() if not t.check.on.strip()]
+        counts = [t.max_probers for t in self._targets() if not t.check.on.strip()]
         pool = {host.key for host in self.aggregator.roster.pool("", max(counts))} if counts else set()
         return pool if self._me in pool else set()
 
@@ -294,7 +294,7 @@ class CheckNode:
     def _own_targets(self) -> list[Target]:
         """Returns the checks that this host may be chosen to probe."""
         may_probe = cache(partial(self.aggregator.roster.may_probe, self._me))
-        return [target for target in self._targets() if may_probe(target.check.on, target.count)]
+        return [target for target in self._targets() if may_probe(target.check.on, target.max_probers)]
 
     def _needs_lookup(self) -> bool:
         view = self.views.get(self._me)

@@ -102,7 +102,7 @@ class Target(NamedTuple):
         return cls(check, endpoint, host, is_name, every_ms(check) / 1000, stamp, is_per_host)
 
     @property
-    def count(self) -> int:
+    def max_probers(self) -> int:
         """Maximum number of probing hosts."""
         return ALL_HOSTS if self.is_per_host else self.check.count or COUNT
 
@@ -267,13 +267,13 @@ class Roster:
             return False  # the user has selected the hosts, or each host uses its own name server
         if not target.is_name and is_public(target.host):
             return False  # every host can reach a public address
-        found = (views.get(host.key) for host in self.pool("", target.count))
+        found = (views.get(host.key) for host in self.pool("", target.max_probers))
         return any(view is None or (target.is_name and target.host not in view.names) for view in found)
 
     def probers(self, target: Target, views: Mapping[str, HostView]) -> tuple[str, ...]:
         """Returns the ids of the hosts that probe a check."""
         check = target.check
-        count = target.count
+        count = target.max_probers
         able = self.pool(check.on, count)
         if target.host and not check.on.strip():
             able = _able_to_reach(target, able, self._away, views)
