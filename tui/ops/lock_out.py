@@ -14,6 +14,7 @@ from agent.core.api.nodes import HELLO
 from agent.core.lists.listing import Query
 from agent.core.lists.nodes import ListedNode
 from agent.core.lists.operators import OPERATORS, ListedOperator
+from agent.core.ops.access_args import known_records
 from agent.core.ops.op_args import RETIRE_MIN_MS
 from agent.core.ops.operator_lines import portable_line
 from agent.mesh.access.authority import fingerprints_of
@@ -25,7 +26,7 @@ from discovery.error_log import log_and_ignore
 from discovery.errors import Refused, Unreachable
 from discovery.rpc import Empty
 from discovery.sshkey import blob_of
-from tui.client.access_sync import AccessSync, has_access_set
+from tui.client.access_sync import AccessSync, fetch_access, has_access_set
 from tui.client.all_nodes import list_all_nodes
 from tui.client.any_host import attach_any
 from tui.client.client import Client
@@ -40,7 +41,7 @@ from tui.ops.op_result import SUCCESS_RESULTS, OpResult
 from tui.ops.revocation import revocation_fields
 from tui.ops.scope import Scope, require_mesh
 from tui.ops.sender import OpSender
-from tui.ops.theft_plan import MeshView, Theft, keys_to_revoke
+from tui.ops.theft_plan import MeshView, Theft, keys_to_revoke, thiefs_keys
 
 logger = logging.getLogger(__name__)
 
@@ -261,6 +262,19 @@ class LockOutSession:
             failures += 1
             if result["result"] == "refused" or failures == ATTEMPTS:
                 require_done(result, f"revoking {key.comment or key.fingerprint}")
+
+    async def void_unseen_records(self, theft: Theft) -> None:
+        """Voids what the thief's revoked keys have signed on other hosts, such as a cut-off one."""
+        client = await self.client()
+        if not has_access_set(client):
+            return
+        access = await fetch_access(client)
+        rows = (await client.fetch(OPERATORS, Query(mesh=client.mesh))).typed_rows()
+        keys = {key.fingerprint for key in thiefs_keys(theft, rows, await self.signer_keys())}
+        for key in sorted(keys & access.state.grants.keys()):
+            ids = [entry.id for entry in access.entries if key in entry.keys]
+            for known in known_records(key, ids):
+                require_done(await self._send("remove", {"nodes": [], "known": known}), "voiding records")
 
     async def remove(
         self, nodes: Collection[str], stolen: Collection[str] = (), invitations: Collection[str] = ()

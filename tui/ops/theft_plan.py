@@ -126,7 +126,7 @@ class TheftPlan:
 def plan_theft(theft: Theft, view: MeshView, machine: OwnMachine, now_ms: int) -> TheftPlan:
     """Returns the steps of a lock-out."""
     revoke = keys_to_revoke(theft, view.keys, machine.signer)
-    suspect_keys = {key.fingerprint for key in _suspect_keys(theft, view.keys, machine.signer)}
+    suspect_keys = {key.fingerprint for key in thiefs_keys(theft, view.keys, machine.signer)}
     # A host's own key has no access to other hosts, unless another row lists it too.
     valid_keys = [key for key in view.keys if key.source != OWN and not key.revoked]
     kept = [
@@ -196,12 +196,13 @@ def keys_to_revoke(
     theft: Theft, keys: Sequence[ListedOperator], signer: Collection[str]
 ) -> list[ListedOperator]:
     """Returns the stolen keys and the keys that they granted, except those that are revoked already."""
-    return [key for key in _suspect_keys(theft, keys, signer) if not key.revoked]
+    return [key for key in thiefs_keys(theft, keys, signer) if not key.revoked]
 
 
-def _suspect_keys(
+def thiefs_keys(
     theft: Theft, keys: Sequence[ListedOperator], signer: Collection[str]
 ) -> list[ListedOperator]:
+    """Returns the stolen keys and the keys that they granted."""
     mesh_keys = {key.fingerprint: key for key in keys if key.node is None}
     names = {key.fingerprint: key.comment for key in keys}
     # A host's row only names a key. It could otherwise pass the key off as revoked.

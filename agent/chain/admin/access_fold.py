@@ -1,8 +1,9 @@
 """Computes the operators and members of a mesh from its stored access records. Pure.
 
 Revocations and removals always count. Any other record counts if its signer is one of the first operators or has a valid
-admin grant, and if no revocation of that key has a cutoff before the record's date. The order of the records doesn't
-matter, and neither do clocks: among several grants of one key or admissions of one node, the highest op id wins.
+admin grant, and if no revocation of that key has a cutoff before the record's date. After a theft, only the stolen key's
+known records count. The order of the records doesn't matter, and neither do clocks: among several grants of one key or
+admissions of one node, the highest op id wins.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from agent.chain.admin.admin_state import Revocation, parse_grant
 from agent.chain.admin.genesis import initial_state
 from agent.chain.admin.membership import InheritedMember, Membership
 from agent.chain.hlc import NUMBER_MAX, Position
-from agent.core.ops.access_args import Admit, ClaimName, Invite, Join, LockOutArgs, Remove
+from agent.core.ops.access_args import Admit, ClaimName, Invite, Join, KnownRecords, LockOutArgs, Remove
 from agent.core.ops.op_args import Grant, Revoke
 from agent.core.ops.operators_file import LoginSource, match_operator
 from discovery.errors import Refused
@@ -45,10 +46,12 @@ class AccessFold:
         """The keys that are or have been admins."""
         self._withdrawn: set[str] = set()
         """Op ids of the invitations that a removal has voided."""
+        self._known: list[KnownRecords] = []
 
         removals = [entry for entry in entries if is_removal(entry)]
         for entry in removals:
             self._apply_removal(entry)
+        self._known = [known for known in self._known if known.key in self.state.cuts]
         pending = [entry for entry in entries if not is_removal(entry)]
         while pending:
             void = [entry for entry in pending if not self.apply(entry)]
@@ -81,6 +84,8 @@ class AccessFold:
             state.stolen.update(args.stolen)
             if isinstance(args, Remove):
                 self._withdrawn.update(args.invitations)
+                if args.known is not None:
+                    self._known.append(args.known)
 
     def _describe_revocation(self, entry: AccessEntry) -> None:
         """Adds the names to a revocation, which are known only after the grants."""
@@ -107,7 +112,9 @@ class AccessFold:
         elif isinstance(args, Join):
             is_valid = self._join(entry, args)
         else:
-            is_valid = not self._admins.isdisjoint(entry.keys) and self._accept_date(entry.keys, entry.at_ms)
+            is_admins = not self._admins.isdisjoint(entry.keys)
+            is_unseen = any(known.key in entry.keys and known.excludes(entry.id) for known in self._known)
+            is_valid = is_admins and not is_unseen and self._accept_date(entry.keys, entry.at_ms)
             if is_valid:
                 self._apply_admin_record(entry)
         if is_valid:

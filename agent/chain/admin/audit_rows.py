@@ -24,7 +24,7 @@ from agent.chain.journal.effects import EFFECT_KIND, effect_key
 from agent.chain.record import Record
 from agent.core.api.audit import AuditRecord
 from agent.core.lists.list_spec import Row
-from agent.core.ops.access_args import Admit, LockOutArgs, Remove
+from agent.core.ops.access_args import Admit, KnownRecords, LockOutArgs, Remove
 from agent.core.ops.job_args import JobArgs, JobRef
 from agent.core.ops.message import NAMESPACE, is_op_id, signed_ms
 from agent.core.ops.op_args import Ack, Args, Chains, ForgetMesh, Grant, Revoke, Silence
@@ -262,6 +262,8 @@ def _subject(args: Args) -> str:
             return args.fingerprint
         case Admit():
             return some_names([node.name for node in args.nodes])
+        case Remove(known=KnownRecords(key=key)):
+            return f"unseen records of {key}"
         case Remove():
             return some_names(args.nodes)
         case LockOutArgs():

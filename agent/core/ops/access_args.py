@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Annotated
 
 import msgspec
@@ -15,6 +16,7 @@ HOSTS_MAX = 750
 """Maximum number of node ids in one op, for the same reason."""
 REVOKED_MAX = 256
 REMOVED_MAX = 200
+KNOWN_MAX = 500
 
 NodeId = Annotated[str, Meta(pattern=r"^[0-9a-f]{16}\Z")]
 NodeName = Annotated[str, Meta(pattern=r"^[a-z0-9][a-z0-9._-]{0,127}\Z")]
@@ -35,12 +37,31 @@ class Admit(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     nodes: Annotated[tuple[Admitted, ...], Meta(min_length=1, max_length=ADMITTED_MAX)]
 
 
+class KnownRecords(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Voids the records that a stolen key has signed unseen. A cutoff can't, because the thief chooses their dates."""
+
+    key: Fingerprint
+    ids: Annotated[tuple[bytes, ...], Meta(min_length=2, max_length=KNOWN_MAX)]
+    """Record ids in ascending order. The key's other records between the first and the last of them are void."""
+
+    def excludes(self, record_id: bytes) -> bool:
+        return self.ids[0] < record_id < self.ids[-1] and record_id not in self.ids
+
+
+def known_records(key: str, ids: Iterable[bytes]) -> list[KnownRecords]:
+    """Returns lists that exclude all other ids. Each fits into one signed message."""
+    bounds = (b"", *sorted(ids), b"\xff" * 17)
+    starts = range(0, len(bounds) - 1, KNOWN_MAX - 1)
+    return [KnownRecords(key, bounds[start : start + KNOWN_MAX]) for start in starts]
+
+
 class Remove(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     nodes: Annotated[tuple[NodeId, ...], Meta(max_length=REMOVED_MAX)]
     stolen: Annotated[tuple[NodeId, ...], Meta(max_length=REMOVED_MAX)] = ()
     """Those of `nodes` whose machines a thief has, as opposed to those that were undeployed or didn't respond."""
     invitations: Annotated[tuple[OpId, ...], Meta(max_length=REMOVED_MAX)] = ()
     """The invitations that become void, with any node key on which they were spent."""
+    known: KnownRecords | None = None
 
 
 class Invite(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from agent.chain.admin.access_record import AccessRecord, signed_record
 from agent.chain.admin.access_set import AccessSet, Offer
 from agent.chain.admin.membership import InheritedMember
+from agent.core.ops.access_args import KNOWN_MAX, known_records
 from agent.core.ops.message import decode_op
 from discovery.identity import Identity, id_text
 from tests.agent.chain.chain_records import (
@@ -90,6 +91,27 @@ def test_revocation_voids_what_its_author_had_not_seen_and_all_that_depends_on_i
     assert members(access) == {A}
     assert access.state.roster.keys() == {fingerprint(OPS1)}
     assert not set(unseen) & set(access.records)
+
+
+def test_backdated_records_of_a_stolen_key_are_void_unless_the_lock_out_knew_them() -> None:
+    seen = admit(OPS2, A, 10)
+    backdated = (admit(OPS2, B, 5), grant(OPS2, STRANGER, at=5), admit(STRANGER, C, 30))
+    (known,) = known_records(fingerprint(OPS2), [seen.id])
+    access = holding(seen, *backdated, record(OPS1, "remove", nodes=[], known=known))
+    assert members(access) == {A, B, C}
+
+    access = access.merged([revoke(OPS1, OPS2, last=upto(10))]).access
+    assert members(access) == {A}
+    assert access.state.roster.keys() == {fingerprint(OPS1)}
+
+
+@pytest.mark.parametrize("count", [0, KNOWN_MAX - 2, KNOWN_MAX - 1, 2 * KNOWN_MAX])
+def test_known_records_fit_into_ops_and_exclude_exactly_the_others(count: int, rng: random.Random) -> None:
+    ids = [rng.randbytes(16) for _ in range(count)]
+    others = [bytes(16), b"\xff" * 16, *(rng.randbytes(16) for _ in range(100))]
+    records = [record(OPS1, "remove", nodes=[], known=each) for each in known_records(fingerprint(OPS2), ids)]
+    lists = [decode_op(each.message).args.known for each in records]
+    assert [each for each in (*ids, *others) if any(known.excludes(each) for known in lists)] == others
 
 
 def test_removal_and_revocation_outlast_the_revocation_of_their_signer() -> None:

@@ -303,6 +303,7 @@ async def _run_steps(
         _print_progress(scope, f"revoked {key_label(planned)}")
 
     await session.revoke(theft, on_revoked)
+    await session.void_unseen_records(theft)
     removed = await _remove_nodes(session, theft, plan, report)
     own_nodes = local_nodes(scope.home, report["mesh"])
     if machine.is_stolen:
