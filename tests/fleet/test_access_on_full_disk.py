@@ -47,7 +47,10 @@ def test_revoked_key_is_refused_and_stays_revoked(site: Site, disk: Path, fault:
         remount(disk, "ro")
         web_2.own.start()
 
-    desk.ok("operators", "revoke", "former", *via_web_1)
+    done = desk.qd("operators", "revoke", "former", *via_web_1)
+
+    is_stored = fault == "full"  # the reserve has room for the record
+    assert (done.returncode, "web-2 hasn't stored" in done.stderr) == ((0, False) if is_stored else (1, True))
 
     wait_for_role([web_2.own], key, None)
     assert role_at(web_2.own, desk.key) == "admin"

@@ -14,6 +14,7 @@ from agent.mesh.admission.access_file import AccessFile
 from agent.mesh.admission.bootstrap import create_mesh
 from agent.process.event_log import wall_ms
 from agent.process.home import make_identity, read_identity
+from agent.process.home.own_keys import public_file
 from discovery.errors import Refused
 from tests.fleet.machines import (
     MESH,
@@ -23,11 +24,13 @@ from tests.fleet.machines import (
     address,
     fingerprint,
     lock_out,
+    restart,
     role_at,
     wait_for_role,
 )
 from tests.waiting import wait_until
 from tui.client.any_host import attach_any
+from tui.client.stored_access import access_home
 from tui.keys.known_agents import KnownAgents
 from tui.keys.known_hosts import KnownHosts
 
@@ -253,6 +256,24 @@ def test_colleague_without_a_folder_for_the_mesh_verifies_and_revokes(site: Site
     colleague.ok("operators", "revoke", "desk", "--yes")
     assert role_at(web_1.own, site.desk.key) is None
     assert not colleague.files.mesh_dir(MESH).exists()
+
+
+def test_machine_without_a_folder_learns_a_new_first_operator_from_the_host_that_via_names(
+    site: Site,
+) -> None:
+    (web_1,) = site.deploy("web-1")
+    spare = site.machine("spare")
+    via = ("--via", address(web_1.own))
+    spare.ok("nodes", *via, "--operator-key", str(site.desk.key))
+    new_key = site.new_key("new")
+    with web_1.files.mesh_genesis_file(MESH).open("a") as genesis:
+        genesis.write(f'environment="QD_ROLE=admin" {public_file(new_key).read_text()}')
+    restart(web_1.own)
+
+    lock_out(spare, "operators", "revoke", "desk", *via, "--operator-key", str(new_key))
+
+    stored = AccessFile(access_home(spare.files, MESH), MESH).read()
+    assert set(stored.state.cuts) == {fingerprint(site.desk.key)}
 
 
 @pytest.mark.parametrize("condition", [signal.SIGSTOP, signal.SIGKILL], ids=["frozen", "offline"])

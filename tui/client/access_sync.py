@@ -17,12 +17,12 @@ from typing import NamedTuple
 
 from agent.chain.admin.access_record import AccessRecord
 from agent.chain.admin.access_set import AccessSet
-from agent.chain.admin.genesis import initial_state
 from agent.core.api.access import ACCESS, AccessRequest
 from agent.core.ops.op_args import Revoke
 from agent.mesh.access.authority import fingerprints_of
 from agent.mesh.admission.access_exchange import exchange_access
 from agent.mesh.admission.access_file import AccessFile
+from agent.mesh.admission.access_handover import with_first_operators
 from agent.process.home import Home, write_private
 from discovery.error_log import log_and_ignore
 from discovery.errors import LocalError, QuarterdeckError, Refused, Unreachable
@@ -142,12 +142,15 @@ class AccessSync:
         return self.access
 
     async def store_own(self, record: AccessRecord) -> None:
-        """Stores a record that the agent has just accepted. Raises LocalError if the file can't be written."""
+        """Stores a record that the agent has just accepted. Raises LocalError if that fails."""
         # Records that arrived in the meantime go first, because a revocation would make them unacceptable.
         with log_and_ignore(logger, "fetching the agent's access records", QuarterdeckError):
             self.access, _ = await exchange(self._client, self.access)
-        self.access = self.access.merged([record]).access
+        self.access, _, refused = self.access.merged([record])
         self._save()
+        if refused:
+            path = self._folder.mesh_genesis_file(self._client.mesh)
+            raise LocalError(f"{refused[0].sentence}; check that {path} lists the same keys as on the hosts")
 
     async def log_in_to_one_of(self, hosts: Sequence[KnownHost]) -> tuple[KnownHost, Client | Refused]:
         """Returns the first host that responds, with a client or with its refusal. Raises Unreachable if none does."""
@@ -180,7 +183,7 @@ class AccessSync:
             self.access, _ = await exchange(self._client, AccessSet(self._client.mesh, self.access.genesis))
             self._file.replace(self.access)
         await self._require_not_removed()
-        if not self.access.genesis and has_access_set(self._client) and self._origin is not Origin.REPORTED:
+        if self._may_name_first_operators():
             await self._pin_first_operators()
         agents_side, _ = await exchange(self._client, self.access)
         return agents_side
@@ -201,10 +204,21 @@ class AccessSync:
         _, refused_ids = await exchange(self._client, self.access)
         return revocations <= refused_ids
 
+    def _may_name_first_operators(self) -> bool:
+        """Returns True if the agent is the first one that this machine meets, or a member that the user has chosen.
+
+        Root on the hosts adds a first operator when an admin key is lost. A joined machine's list is never changed.
+        """
+        if not has_access_set(self._client) or self._origin is Origin.REPORTED:
+            return False
+        is_chosen_member = self._origin is Origin.NAMED and self._client.node_id in self.access.state.members
+        return not self.access.genesis or (is_chosen_member and self._folder != self._home)
+
     async def _pin_first_operators(self) -> None:
         """Trusts the agent's list of the mesh's first operators from now on, as its host key is trusted."""
-        genesis = (await self._client.call(ACCESS, AccessRequest([]))).genesis
-        if not initial_state(genesis).roster:
+        response = await self._client.call(ACCESS, AccessRequest([*self.access.ids]))
+        genesis = with_first_operators(self.access.genesis, response.genesis.splitlines())
+        if genesis == self.access.genesis:
             return
         mesh = self._client.mesh
         self.access = AccessSet(mesh, genesis, self.access.entries)

@@ -9,6 +9,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 
 from agent.chain.admin.access_record import AccessRecord
+from agent.chain.admin.access_set import AccessSet
 from agent.core.api.access import SPREAD_ACCESS, LaggingHost, SpreadRequest
 from agent.core.lists.listing import Query
 from agent.core.lists.nodes import ListedNode
@@ -48,7 +49,8 @@ class Spread:
     def problems(self) -> list[str]:
         """A line for each host that responds. The command has failed if there is one."""
         return sorted(
-            f"{host.name} hasn't stored the change ({host.problem}); run `qd deploy {host.name}`, and repeat this command"
+            f"{host.name} hasn't stored the change ({host.problem}); fix that or run `qd deploy {host.name}`, "
+            "and repeat this command"
             for host in self.lagging.values()
             if host.answers
         )
@@ -118,10 +120,12 @@ async def spread(client: Client, revoked: Collection[str] = (), *, is_own_key: b
     sync = client.access_sync()
     result = Spread()
     reached: set[str] = set()
+    access = sync.access if sync else None
     try:
         running = [row for row in await client.nodes(client.mesh) if row.is_up]
         if has_access_set(client):
-            access = sync.access if sync else await fetch_access(client)
+            # This machine's set lacks the change if its list of the first operators is outdated.
+            access = await fetch_access(client)
             response = await client.call(SPREAD_ACCESS, SpreadRequest(access.removal_ids), SPREAD_TIMEOUT_S)
             result.lagging = {host.id: host for host in response.lagging}
         on_chain = [row for row in running if not (has_access_set(client) and runs_this_version(row.data))]
@@ -134,7 +138,7 @@ async def spread(client: Client, revoked: Collection[str] = (), *, is_own_key: b
         if not is_own_key:
             raise
         logger.debug("the agent no longer serves the revoked key: %s", error)
-    if sync is None:
+    if sync is None or access is None:
         return result
 
     slots = asyncio.Semaphore(LOGINS_AT_ONCE)
@@ -142,13 +146,16 @@ async def spread(client: Client, revoked: Collection[str] = (), *, is_own_key: b
     async def take_to(host: KnownHost) -> None:
         try:
             async with slots:
-                await _deliver(sync, host, revoked)
+                await _deliver(sync, host, access, revoked)
         except Unreachable as error:
             result.lagging.setdefault(host.id, LaggingHost(host.id, host.name, False, str(error)))
             return
         except QuarterdeckError as error:
             if not (is_own_key and isinstance(error, Refused) and error.code == "revoked"):
-                result.lagging[host.id] = LaggingHost(host.id, host.name, True, str(error))
+                # The agent's report has the host's own explanation.
+                if host.id not in result.lagging or not result.lagging[host.id].answers:
+                    problem = error.sentence if isinstance(error, Refused) else str(error)
+                    result.lagging[host.id] = LaggingHost(host.id, host.name, True, problem)
                 return
         result.lagging.pop(host.id, None)
 
@@ -177,15 +184,15 @@ async def _lagging_on_chain(
     }
 
 
-async def _deliver(sync: AccessSync, host: KnownHost, revoked: Collection[str]) -> None:
+async def _deliver(sync: AccessSync, host: KnownHost, access: AccessSet, revoked: Collection[str]) -> None:
     """Logs in to a host and sends it the records. Raises Refused unless it stores them, or Unreachable."""
     _, client = await sync.log_in_to_one_of([host])
     if isinstance(client, Refused):
         raise client
     async with client:
         if has_access_set(client):
-            _, refused_ids = await exchange(client, sync.access)
-            if not refused_ids.isdisjoint(sync.access.removal_ids):
+            _, refused_ids = await exchange(client, access)
+            if not refused_ids.isdisjoint(access.removal_ids):
                 raise Refused("not_kept", "it refuses the records, or can't write them")
             return
         keys = (await client.fetch(OPERATORS)).typed_rows()
