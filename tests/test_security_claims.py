@@ -41,6 +41,7 @@ LOGS_NOT_SEARCHED = "agent/rpc/test_search_methods.py::test_node_that_shows_no_l
 MAX_ROLE_BLOCKS = KEYS + "test_max_role_blocks_a_node_that_calls_the_host_directly"
 STOLEN_HOST = "fleet/test_stolen_host.py::test_online_host_and_nodes_from_its_copy_get_no_login_key_or_secret"
 STOLEN_KEY = "fleet/test_stolen_key.py::test_stolen_signer_is_replaced_while_the_thief_runs_nodes"
+KEY_ALONE = "fleet/test_membership.py::test_mesh_key_alone_gives_nothing_until_an_admin_admits_the_node"
 FIRST_KEY_LIMITS = OPERATOR_KEYS + "test_first_key_has_the_listed_role_on_every_host"
 
 CANNOT: dict[str, dict[str, list[str]]] = {
@@ -74,25 +75,14 @@ CANNOT: dict[str, dict[str, list[str]]] = {
             "fleet/test_refusals.py::test_node_with_another_mesh_key_stays_outside",
         ],
     },
-    "The mesh key": {
-        "Send commands": [ONLY_OPERATORS_SIGN],
-        "forge another node's membership record": [
-            LIAR + "test_a_goodbye_for_another_is_refused",
+    "The mesh's shared keys": {
+        "Join the mesh, get a list, spec or secret": [KEY_ALONE],
+        "log in as a node": [
+            KEYS + "test_mesh_key_cannot_log_in_as_a_node",
             LIAR + "test_a_second_key_for_a_known_id_is_refused_and_counted",
         ],
-        "log in as another node": [
-            KEYS + "test_mesh_key_cannot_log_in_as_a_node",
-            KEYS + "test_unknown_key_cannot_log_in",
-        ],
+        "send commands": [ONLY_OPERATORS_SIGN],
     },
-    "A node's key": {
-        "Send commands": [ONLY_OPERATORS_SIGN],
-        "Declare a node dead single-handedly while at least two other nodes are alive": [
-            LIAR + "test_accusations_by_liars_never_kill_a_live_node",
-            LIAR + "test_an_accusation_under_anothers_name_is_refused_and_counted",
-        ],
-    },
-    "A configuration folder's client key": {"Sign commands": [ONLY_OPERATORS_SIGN]},
     "The backbone key": {
         "Impersonate your mesh to meshes that already know it": [
             TRUST + "test_impostor_of_a_mesh_is_told_and_changes_nothing"
@@ -108,10 +98,6 @@ CANNOT: dict[str, dict[str, list[str]]] = {
             RELAY_ONLY_TO_AGENTS,
         ],
     },
-    "A mesh's identity key": {
-        "Sign commands": [ONLY_OPERATORS_SIGN],
-        "log in to that mesh's own hosts": [STOLEN_HOST],
-    },
     "Control of a relay node": {
         "Read or modify the traffic": [
             RELAYED_TRAFFIC,
@@ -121,7 +107,7 @@ CANNOT: dict[str, dict[str, list[str]]] = {
     },
     "An unused invitation": {
         "Join twice": ["fleet/test_admission.py::test_two_joins_with_one_token_admit_only_one"],
-        "Join after the inviting admin is revoked. Join after the mesh key has been replaced and the old key has expired": [
+        "Join after the inviting admin is revoked, or after the mesh key has been replaced": [
             OPERATOR_KEYS + "test_invitation_ends_with_its_authors_role_and_with_the_mesh_key"
         ],
         "add an operator": [
@@ -156,23 +142,30 @@ CANNOT: dict[str, dict[str, list[str]]] = {
         "from an address outside `from=`": [OPS_BY_SIGNER],
     },
     "Root on a host": {
-        "Send commands to other hosts, unless an operator's key is stored on the host": [
+        "Send commands to other hosts": [
             ONLY_OPERATORS_SIGN,
             "stored/test_copied_keys.py::test_upgrade_disables_the_copied_keys_and_keeps_all_others",
-            "stored/test_copied_keys.py::test_invitations_work_during_an_upgrade_and_copy_no_key",
         ],
-        "Become an operator of a new host that [joins through the compromised host](access.md#invitations)": [
-            OPERATOR_KEYS + "test_join_refuses_an_inviter_whose_genesis_has_an_extra_key"
+        "read their logs, unless an operator's key is stored on the host": [
+            "fleet/test_tickets.py::test_root_reads_only_its_own_host"
+        ],
+        "Admit a host": [
+            "agent/chain/test_access_set.py::test_only_a_mesh_admin_admits",
+            OPERATOR_KEYS + "test_join_refuses_an_inviter_whose_genesis_has_an_extra_key",
+        ],
+        "Declare a node dead while two other nodes are alive": [
+            LIAR + "test_accusations_by_liars_never_kill_a_live_node",
+            LIAR + "test_an_accusation_under_anothers_name_is_refused_and_counted",
         ],
     },
-    "A stolen Quarterdeck folder": {
+    "A stolen folder": {
         "Join the mesh": [STOLEN_HOST, STOLEN_KEY],
         "log in to a host in any role": [
             STOLEN_HOST,
             "fleet/test_stolen_commands.py::test_copy_of_the_folder_can_use_every_command_before_and_none_afterwards",
         ],
         "obtain a new secret or mesh key from a host": [STOLEN_HOST, STOLEN_KEY],
-        "Obtain a new secret from `qd`, unless the thief [controls most voting hosts](#how-qd-verifies-a-host)": [
+        "Obtain a new secret from `qd`, if [an honest host responds](#how-qd-verifies-a-host)": [
             "fleet/test_verification.py::test_stolen_host_gets_no_secret_from_a_colleague",
             "fleet/test_verification.py::test_stolen_host_cannot_make_a_colleague_store_the_removal_of_the_others",
             "fleet/test_verification.py::test_mutual_revocations_stop_a_colleague_until_via_names_a_side",
@@ -215,10 +208,6 @@ BLOCKED_BY_MAX_ROLE: dict[str, list[str]] = {
     "Read the output of commands and jobs": [
         MAX_ROLE_BLOCKS,
         "fleet/test_rights.py::test_host_refuses_what_is_above_its_max_role",
-    ],
-    "Fetch its [secrets and contacts](#secrets-and-contacts), and make it send a test notification": [
-        MAX_ROLE_BLOCKS,
-        "fleet/test_secrets.py::test_late_and_returning_hosts_get_the_new_value_and_a_limited_one_none",
     ],
 }
 """The rows of the table "blocked by `max_role`", by their first cell."""

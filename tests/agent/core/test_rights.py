@@ -24,7 +24,7 @@ METHODS = {
     },
     "checks": ("checks",),
     "doctor": ("doctor",),
-    "deploy": ("greet",),
+    "deploy": ("greet", "join_keys"),
     "get": ("artifact", "fetch"),
     "logs": ("daemon_log", "service_log", "service_named", "log_cause"),
     "logs NODE/run:ID": ("job_output",),
@@ -54,7 +54,7 @@ OPS = {
     "rotate-key": "rotate_key",
     "operators grant": "grant_operator",
     "operators revoke": "revoke_operator",
-    "forget --stolen": "lock_out",
+    "forget --stolen": "remove",
 }
 """Commands whose op has another name."""
 
@@ -78,6 +78,7 @@ def test_access_page_gives_each_command_the_role_that_it_needs() -> None:
 
 
 def test_security_page_lists_all_that_max_role_keeps_from_other_nodes() -> None:
+    between_agents = {*METHODS["secrets set"], *METHODS["contacts test"]}
     documented = {
         name: set(ceilings)
         for _, commands, ceilings in table_in("on another host")
@@ -88,7 +89,7 @@ def test_security_page_lists_all_that_max_role_keeps_from_other_nodes() -> None:
     assert documented == {
         name: {ceiling for ceiling in MAX_ROLES if not role_suffices(ceiling, right.max_role)}
         for name, right in RIGHTS.items()
-        if MEMBER in right.logins and right.max_role != OBSERVE
+        if MEMBER in right.logins and right.max_role != OBSERVE and name not in between_agents
     }
 
 
