@@ -16,3 +16,5 @@ class AccessSummary(msgspec.Struct, kw_only=True):
     digest: bytes = digest_of(())
     removed: list[str] = []
     """Ids of the removed nodes."""
+    without_secrets: list[str] = []
+    """Ids of the members that were admitted without the right `secrets`."""

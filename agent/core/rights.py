@@ -103,8 +103,9 @@ def _role_for_page(params: Mapping[str, object]) -> str | None:
     return OPERATE if params.get("whole_report") else None
 
 
-def _decided_by_handler(params: Mapping[str, object]) -> None:
-    """Marks a method that returns less without a ticket."""
+def _decided_by_handler(params: Mapping[str, object]) -> str:
+    """Marks a method that gets the ticket, but that also responds without one, with less data."""
+    return OBSERVE
 
 
 def _role_for_list(spec: ListSpec[Any], params: Mapping[str, object]) -> str | None:

@@ -99,7 +99,9 @@ def with_ticket(
     params = cast("dict[str, object]", to_wire(request))
     current = requester.get()
     needed = right.operator(params)
-    if needed is not None and not checks_tickets(target.record):
+    if needed is None:
+        return request
+    if not checks_tickets(target.record):
         current.require_for_others(needed)
     if not current.knows_tickets:
         return request

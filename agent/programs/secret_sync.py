@@ -164,8 +164,12 @@ class SecretSync:
         return not may_get_new_secrets(member.record, after_removal=self._state.has_removal)
 
     def excluded_hosts(self) -> list[str]:
-        """Returns the names of the live hosts that get no values until they are upgraded."""
-        return [member.record.name for member in self._holders() if self._needs_upgrade(member)]
+        """Returns the names of the live hosts that get no values until they are upgraded.
+
+        Omits hosts without the right `secrets`, which could otherwise block a replacement by claiming to be old.
+        """
+        trusted = (member for member in self._holders() if id_text(member.id) not in self._without_right)
+        return [member.record.name for member in trusted if self._needs_upgrade(member)]
 
     async def _handle_fetch(self, link: Link, request: SecretValuesRequest) -> SecretValuesResponse:
         caller = next((member for member in self._holders() if member.id == link.login.node), None)

@@ -72,7 +72,10 @@ class SecretStore:
         `withheld` has the names of the secrets that this node may not hold.
         """
         self.load()
-        before = self._envelopes.copy()
+        # Any member can push a pending value, and so must not get it masked for good.
+        before = {
+            digest: each for digest, each in self._envelopes.items() if digest not in self._pending_until_s
+        }
         changed = (secrets, contacts, withheld) != (self.secrets, self.contacts, self._withheld)
         if changed:
             self.secrets = secrets

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import signal
 from collections.abc import Iterator
+from pathlib import Path
 from typing import NamedTuple
 
 import pytest
 
-from tests.fleet.machines import IMPATIENT, Machine, Site, address, members, open_site
+from tests.fleet.machines import IMPATIENT, Machine, Site, address, members, open_site, wait_for_members
 from tests.waiting import wait_until
+from tui.client.any_host import attach_any
+from tui.keys.known_hosts import KnownHosts
 
 pytestmark = pytest.mark.fleet
 
@@ -92,6 +96,27 @@ def test_root_sees_no_command_line_or_output_of_another_host(mesh: Mesh) -> None
             f"the command line in {command}",
         )
         assert "PRIVATECOMMAND" not in mesh.rented.ok(*command, "--json")
+
+
+def test_qd_connects_to_a_host_without_secrets_last(tmp_path: Path) -> None:
+    with open_site(tmp_path) as site:
+        rented = site.enrol("rented", secrets=False)
+        web = site.enrol("web")
+        web.start_node("web", peers=[])
+        rented.start_node("rented", peers=[web.own])
+        wait_for_members(web.own, rented.own)
+        for host in (web, rented):
+            site.remember(host.own)
+        site.desk.ok("nodes", "--via", "rented")  # makes it the host that responded last
+        hosts = KnownHosts(site.desk.files).of("alpha")
+        assert [host.name for host in hosts] == ["rented", "web"]
+
+        async def connected_host() -> str:
+            async with await attach_any(site.desk.files, hosts, None) as client:
+                return client.name
+
+        # On a busy machine, the second host may overtake the first.
+        wait_until(lambda: asyncio.run(connected_host()) == "web", "a connection to web")
 
 
 def test_last_lines_of_a_dead_host_need_an_operator_too(mesh: Mesh) -> None:

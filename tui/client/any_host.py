@@ -109,7 +109,7 @@ async def attach_any(
     with `advice` if given.
     """
     keys = await login_keys(home, operator_key)
-    routes = routes_to(hosts)
+    routes = routes_to(_trusted_first(home, hosts))
     failures: dict[Route, QuarterdeckError] = {}
     while True:
         remaining = [route for route in routes if route not in failures]
@@ -164,6 +164,13 @@ async def _verify_mesh(home: Home, client: HostClient) -> None:
     if not is_trusted:
         await client.close()
         raise Unreachable(f"{client.route.text}: can't be verified as a host of mesh {client.mesh}")
+
+
+def _trusted_first(home: Home, hosts: Sequence[KnownHost]) -> list[KnownHost]:
+    """Moves the hosts without the right `secrets` back, because root on the connected host can use the operator's ticket."""
+    meshes = {host.mesh for host in hosts if host.mesh}
+    without_secrets = {node for mesh in meshes for node in stored_summary(home, mesh).without_secrets}
+    return sorted(hosts, key=lambda host: (host.max_role != "admin", host.id in without_secrets))
 
 
 async def _open_route_or_relay(

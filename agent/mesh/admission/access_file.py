@@ -90,6 +90,9 @@ class AccessFile:
                         list(new.inherited),
                         digest=new.digest,
                         removed=sorted(new.state.removed),
+                        without_secrets=[
+                            node for node, member in new.state.members.items() if not member.secrets
+                        ],
                     )
                     write_private(self.path, msgspec.json.encode(stored))
         except OSError as error:
