@@ -27,7 +27,7 @@ from discovery.errors import QuarterdeckError, Refused, Unreachable
 from discovery.identity import Identity
 from discovery.rpc import Empty
 from discovery.versions import other_version
-from tui.client.access_sync import exchange
+from tui.client.access_sync import exchange, login_fingerprints
 from tui.client.client import Client
 from tui.client.stored_access import access_home
 from tui.deploy.host_admission import (
@@ -37,6 +37,7 @@ from tui.deploy.host_admission import (
     may_change_sides,
     standing_of,
     unshared_removals,
+    without_stale_grants,
 )
 from tui.deploy.host_facts import Installed, NodeRow
 from tui.deploy.inspected_host import InspectedHost
@@ -150,9 +151,7 @@ class Admissions:
         """Raises HostError if the host is on the other side of revocations in which the operator had no part."""
         unshared = "; ".join(unshared_removals(host, self._access))
         if unshared:
-            signer = await self.membership.scope.signer()
-            signers = [key.fingerprint for key in (signer, *getattr(signer, "others", ()))]
-            if not may_change_sides(host, self._access, signers, wall_ms()):
+            if not may_change_sides(host, self._access, await self._own_keys(), wall_ms()):
                 raise HostError(
                     f"disagrees with this machine about the mesh's admins: there, {unshared}; only the admin who "
                     "revoked that signer can deploy it"
@@ -191,14 +190,25 @@ class Admissions:
         )
 
     async def name_restored_operators(self, plans: Sequence[PlannedHost]) -> None:
-        """Prints the operators that new hosts get from this machine's files alone, which may be an old backup."""
-        roster = self._access.state.roster
-        if roster and any(plan.host.is_new for plan in plans) and await self.membership.find() is None:
-            names = ", ".join(f"{grant.comment or key} ({grant.role})" for key, grant in roster.items())
+        """Prints the other operators that new hosts get from this machine's files alone, which may be an old backup."""
+        if len(self._access.state.roster) < 2 or not await self._may_be_rebuild(plans):
+            return
+        own_keys = await self._own_keys()
+        roster = without_stale_grants(self._access, own_keys).state.roster
+        names = [
+            f"{grant.comment or key} ({grant.role})" for key, grant in roster.items() if key not in own_keys
+        ]
+        if names:
             print_notice(
-                f"new hosts get the operators of {self._mesh} that this machine has stored: {names}; revoke any key "
-                "that lost its access since"
+                f"new hosts also get these operators from this machine's files: {', '.join(names)}; revoke any key that "
+                "has lost its access since"
             )
+
+    async def _may_be_rebuild(self, plans: Sequence[PlannedHost]) -> bool:
+        return any(plan.host.is_new for plan in plans) and await self.membership.find() is None
+
+    async def _own_keys(self) -> set[str]:
+        return await login_fingerprints(self.membership.scope.home, self.membership.scope.operator_key)
 
     def has_secrets(self, node: str) -> bool:
         """Returns True if a node of the mesh may hold all secrets, as any node from before the upgrade does."""
@@ -220,6 +230,9 @@ class Admissions:
         if not keyed:
             return
         try:
+            if await self._may_be_rebuild(plans):
+                own_keys = await self._own_keys()
+                self._access = self._file().update(lambda stored: without_stale_grants(stored, own_keys))
             await self._sign([node for _, node in keyed])
             bundle = await self.bundle()
         except QuarterdeckError as error:

@@ -7,7 +7,9 @@ from collections.abc import Collection
 from dataclasses import dataclass
 
 from agent.chain.admin.access_set import AccessSet
-from agent.core.ops.op_args import Revoke
+from agent.chain.admin.admin_state import parse_grant
+from agent.chain.admin.genesis import initial_state
+from agent.core.ops.op_args import Grant, Revoke
 from agent.mesh.admission.access_file import parse_access
 from agent.mesh.admission.access_handover import (
     changes_sides,
@@ -104,6 +106,32 @@ def may_change_sides(host: InspectedHost, access: AccessSet, signers: Collection
     )
     hosts_side = own.merged(access.records).access
     return is_party or not any(hosts_side.is_admin(key, now_ms) for key in signers)
+
+
+def without_stale_grants(access: AccessSet, own_keys: Collection[str]) -> AccessSet:
+    """Returns an old backup's set without the grants that may have been revoked since, and the records that need them.
+
+    Any surviving host delivers them again. A grant stays if no host could, because its signer is revoked, or if the
+    operator's keys, a revocation or a removal depend on it.
+    """
+    state = access.state
+    grants = {
+        entry.id: (parse_grant(entry.op.args.line)[0].fingerprint, entry.keys)
+        for entry in access.entries
+        if isinstance(entry.op.args, Grant)
+    }
+    removals = set(access.removal_ids)
+    kept = {*own_keys, *state.cuts, *initial_state(access.genesis).roster}
+    kept.update(key for entry in access.entries if entry.id in removals for key in entry.keys)
+    kept.update(key for key, signers in grants.values() if not state.cuts.keys().isdisjoint(signers))
+    while needed := {signer for key, signers in grants.values() if key in kept for signer in signers} - kept:
+        kept |= needed
+    dropped = {record_id for record_id, (key, _) in grants.items() if key not in kept}
+    if not dropped:
+        return access
+    records = (entry.record for entry in access.entries if entry.id not in dropped)
+    reduced = AccessSet(access.mesh, access.genesis, (), access.inherited).merged(records).access
+    return reduced if removals <= reduced.ids else access
 
 
 def choose_secrets(

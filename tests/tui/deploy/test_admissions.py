@@ -257,11 +257,19 @@ def test_repair_from_a_stale_folder_keeps_the_hosts_revocation(empty: FakeFleet)
     assert pub_fingerprint(BOB.pub) in empty.access_of(host).state.cuts
 
 
-def test_rebuild_names_the_operators_of_the_backup(fleet: FakeFleet) -> None:
+def test_rebuild_revives_only_the_operators_on_whom_a_revocation_depends(fleet: FakeFleet) -> None:
     grant(fleet, BOB, "bob")
+    grant(fleet, CAROL, "carol")
+    revoked = pub_fingerprint(Identity.generate().pub)
+    fleet.sign(f"desk {ALL}", "revoke_operator", CAROL, fingerprint=revoked)
     fleet.undeploy(ALL)
-    fleet.deploy("web-1 --dry-run")
-    assert "bob (admin)" in fleet.stderr
+
+    fleet.deploy("web-1")
+
+    assert "files: carol (admin);" in fleet.stderr
+    for access in (fleet.access_of(fleet.hosts["web-1"]), AccessFile(fleet.home, "lab").read()):
+        assert pub_fingerprint(BOB.pub) not in access.state.roster
+        assert revoked in access.state.cuts
 
 
 def test_undeploy_ends_the_membership(fleet: FakeFleet) -> None:
