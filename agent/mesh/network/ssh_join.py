@@ -5,7 +5,7 @@
 - This node lacks access records or the current mesh key, because it was off or restored from a snapshot. It then logs in
   as `node`, with its node key. A member gets the records and the key ring, and a removed node learns of its removal.
 
-Any machine can respond at the dialled address, so it is sent nothing unless its host key is that of a member.
+Any machine can respond at the dialled address, so it is sent no other node's records unless its host key is a member's.
 """
 
 from __future__ import annotations
@@ -17,8 +17,11 @@ import time
 from collections.abc import Sequence
 
 from agent.context.node_context import NodeContext
+from agent.core.api.access import ACCESS, AccessRequest
 from agent.core.api.gossip import KNOCK, GossipMessage, KnockRequest
+from agent.core.ops.access_args import Admit
 from agent.core.rights import NODE
+from agent.mesh.admission.access_exchange import to_wire_records
 from agent.mesh.admission.access_sync import AccessSync
 from agent.mesh.admission.key_rotation import KeyRotation
 from agent.mesh.admission.node_access import NodeAccess
@@ -114,7 +117,10 @@ class SshJoin:
         assert node is not None
         request = KnockRequest(node=self._context.id.to_bytes(8, "big"), body=effect.body)
         try:
-            if not self._pool.swim.admits(node) or not link.login.has_proven_mesh_key:
+            if not link.login.has_proven_mesh_key:
+                return False
+            if not self._pool.swim.admits(node):
+                await self._show_own_admission(link)
                 return False
             body = (await link.call(KNOCK, request, TIMEOUT_S)).get("body")
             if not body:
@@ -129,6 +135,20 @@ class SshJoin:
         self._pool.swim.merge_ssh_hello_response(body, node, effect.addr, time.monotonic())
         self._pool.flush()
         return True
+
+    async def _show_own_admission(self, link: Link) -> None:
+        """Sends a node that has the mesh key the record that admits this node alone, and reveals no other member.
+
+        Two nodes that have admitted themselves in copies of an admin's folder don't know each other.
+        """
+        own_pub = self._context.identity.pub
+        records = [
+            entry.record
+            for entry in self._access.access.entries
+            if isinstance(entry.op.args, Admit) and [node.pub for node in entry.op.args.nodes] == [own_pub]
+        ]
+        if records:
+            await link.call(ACCESS, AccessRequest([], to_wire_records(records[-1:])), TIMEOUT_S)
 
     async def _catch_up(self, addr: Addr) -> None:
         """Exchanges the access records, and then the key ring if both nodes turn out to be members."""
