@@ -201,7 +201,7 @@ def test_lock_out_beside_0_7_0_expels_the_thief_and_replaces_the_key_after_the_u
     by_previous_qd = subprocess.run(
         argv("tui.cli", *words), env=env, capture_output=True, text=True, timeout=180
     )
-    assert by_previous_qd.returncode != 0 and "web-2 runs another version" in by_previous_qd.stderr
+    assert by_previous_qd.returncode != 0 and "can't finish the lock-out" in by_previous_qd.stderr
     assert mesh_keys(current) == mesh_keys(previous) == keys
 
     upgrade(previous)

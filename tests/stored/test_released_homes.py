@@ -55,8 +55,8 @@ HERE = Path(__file__).parent
 RELEASED: dict[str, dict[str, Any]] = {
     version: json.loads((HERE / version / "surface.json").read_text()) for version in COMMITS
 }
-REMOVED_METHODS = {"dead_failures"}
-"""Undocumented methods between agents, which 0.7.0 calls only on older agents."""
+REMOVED_METHODS = {"dead_failures", "prove_mesh_key", "vouch"}
+"""Undocumented methods that 0.7.0 can do without."""
 *OLDER, NEWEST = COMMITS
 ALL_BUT_NEWEST_ARE_SLOW = pytest.mark.parametrize(
     "opened",

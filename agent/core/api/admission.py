@@ -10,8 +10,6 @@ from discovery.rpc import Empty, Method
 
 Pub = Annotated[bytes, Meta(min_length=32, max_length=32)]
 """An ed25519 public key."""
-Proof = Annotated[str, Meta(max_length=1024)]
-"""A proof of the mesh key; see `discovery.links.key_proof`."""
 ADDRS_MAX = 4
 """Maximum number of the inviter's addresses in a token."""
 GENERATIONS_PER_ROTATION = 2
@@ -110,25 +108,6 @@ class KeptOutNodes(msgspec.Struct, frozen=True):
     nodes: list[KeptOutNode]
 
 
-class MeshKeyProof(msgspec.Struct, frozen=True):
-    proof: Proof
-
-
-class VouchRequest(msgspec.Struct, frozen=True):
-    """The evidence that a client has received from another node."""
-
-    node: Annotated[bytes, Meta(min_length=8, max_length=8)]
-    """Id that is derived from the other node's host key."""
-    session_id: Annotated[bytes, Meta(max_length=64)]
-    """Id of the SSH session between the client and that node."""
-    proof: Proof
-    """Empty if the node gave no proof."""
-
-
-class VouchResponse(msgspec.Struct, frozen=True):
-    is_member: bool
-
-
 ADMISSION = Method("admission", Empty, MeshPreview)
 """Describes the mesh to the holder of an invitation, which stays valid."""
 JOIN = Method("join", JoinRequest, JoinBundle)
@@ -145,7 +124,3 @@ KEYS = Method("keys", Empty, KeysResponse)
 """Returns the progress of the key rotation, as this node knows it."""
 OWN_KEPT_OUT = Method("own_kept_out", Empty, KeptOutNodes)
 """Returns the agents that have recently contacted this node, but are too old to be members."""
-PROVE_MESH_KEY = Method("prove_mesh_key", Empty, MeshKeyProof)
-"""Returns a proof of this node's mesh keys, which is valid only for the caller's SSH session."""
-VOUCH = Method("vouch", VouchRequest, VouchResponse)
-"""Says whether this node accepts the author of a proof as a member."""
