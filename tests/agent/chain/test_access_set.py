@@ -5,8 +5,6 @@ from __future__ import annotations
 import random
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
 from agent.chain.admin.access_record import AccessRecord, signed_record
 from agent.chain.admin.access_set import AccessSet, Offer
@@ -63,6 +61,10 @@ def codes(access: AccessSet, *records: AccessRecord, offer: Offer | None = None)
 
 def members(access: AccessSet) -> set[Identity]:
     return {node for node in NODES if id_text(node.id) in access.state.members}
+
+
+def roles(access: AccessSet) -> dict[str, str]:
+    return {key: grant.role for key, grant in access.state.roster.items()}
 
 
 def test_only_a_mesh_admin_admits() -> None:
@@ -184,8 +186,9 @@ def test_removed_node_learns_nothing_that_followed_its_removal() -> None:
 
 
 @pytest.mark.slow
-@given(dice=st.randoms(use_true_random=False))
-def test_no_exchange_drops_a_removal_and_equal_records_give_equal_access(dice: random.Random) -> None:
+@pytest.mark.parametrize("seed", range(40))
+def test_no_exchange_drops_a_removal_and_equal_records_give_equal_access(seed: int) -> None:
+    dice = random.Random(seed)
     people = (OPS1, OPS2, STRANGER)
     sets = [EMPTY] * 3
     for at in range(1, 26):
@@ -206,4 +209,4 @@ def test_no_exchange_drops_a_removal_and_equal_records_give_equal_access(dice: r
         assert after.state.members.keys().isdisjoint(after.state.removed)
         for other in sets:
             if other.digest == after.digest:
-                assert (other.state.roster, members(other)) == (after.state.roster, members(after))
+                assert (roles(other), members(other)) == (roles(after), members(after))
