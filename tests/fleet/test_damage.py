@@ -29,10 +29,6 @@ SPEC = """
 [[check]]
 name = "backup"
 heartbeat = "1h"
-
-[[alert]]
-name = "not watched"
-for = 0
 """
 
 
@@ -69,7 +65,7 @@ def set_up(fleet: Fleet, contact_url: str, *names: str) -> Agent:
     run(fleet, "apply", str(spec), "--yes")
     run(fleet, "silence", "checks", "--for", "1d")
     run(fleet, "tag", names[0], "rack=3")
-    run(fleet, "put", str(spec), "--name", "notes")
+    run(fleet, "put", str(spec), "--name", "notes", "--replicas", str(len(names)))
     wait_until(lambda: all(len(values_on(agent)) == 2 for agent in agents), "all hosts have both values")
     return agents[0]
 
