@@ -41,7 +41,9 @@ def adopt_joined_key(settings: Settings, home: Home) -> None:
             write_private(public_file(key_file), f"{joined.pub_openssh(f'node of {mesh}')}\n".encode())
             write_private(key_file, joined.to_openssh())
         elif (own := read_identity(key_file, "node key")).pub != joined.pub:
-            if id_text(own.id) in members and admitted is None:
+            # A node always inherits itself, also if a lock-out has left it out.
+            membership = members.get(id_text(own.id))
+            if membership is not None and membership.op_id is not None and admitted is None:
                 return
             from agent.mesh.admission.rekey import replace_node_key  # late: rarely needed
 
