@@ -55,7 +55,7 @@ HERE = Path(__file__).parent
 RELEASED: dict[str, dict[str, Any]] = {
     version: json.loads((HERE / version / "surface.json").read_text()) for version in COMMITS
 }
-REMOVED_METHODS = {"dead_failures", "prove_mesh_key", "vouch"}
+REMOVED_METHODS = {"dead_failures", "own_lock_out", "prove_mesh_key", "vouch"}
 """Undocumented methods that 0.7.0 can do without."""
 *OLDER, NEWEST = COMMITS
 ALL_BUT_NEWEST_ARE_SLOW = pytest.mark.parametrize(
