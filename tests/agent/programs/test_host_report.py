@@ -4,17 +4,28 @@ from __future__ import annotations
 
 import asyncio
 import os
+import subprocess
 from pathlib import Path
 from types import SimpleNamespace
 
+import msgspec
 import pytest
 
 from agent.core import redaction
 from agent.host.kernel_log import KernelLog
 from agent.host.services import failed_services
 from agent.host.services.host_services import HostServices
+from agent.host.services.process_table import command_of
 from agent.programs.copies.last_copies import Copy
-from agent.programs.host_report import HostReporter, decode_report, has_load_changed, is_due
+from agent.programs.host_report import (
+    PART,
+    HostReport,
+    HostReporter,
+    decode_report,
+    has_load_changed,
+    is_due,
+    report_excerpt,
+)
 from discovery.member import Vitals
 from tests.agent.host.services.fake_engine import container_engine
 
@@ -107,3 +118,29 @@ def test_observer_gets_no_services_and_no_killed_process_from_a_report():
     page = redaction.redact_node_page({"last_seen": {"services": [{"name": "java"}], "failures": [killed]}})
     assert page["last_seen"]["failures"][0]["source"] == "oom"
     assert "java" not in str(page)
+
+
+def test_member_without_a_ticket_gets_only_what_a_notification_quotes() -> None:
+    report = HostReport(
+        at_ms=1,
+        mem=0.99,
+        processes=[
+            {"command": "java -jar private.jar", "mem_bytes": 9},
+            {"command": "private", "mem_bytes": 1},
+        ],
+        lines=[{"at_ms": 1, "source": "db", "text": text} for text in ("private", "out of memory")],
+    )
+    data = msgspec.json.encode(report)
+    excerpt = report_excerpt(PART, data)
+    assert excerpt is not None and b"private" not in excerpt
+    assert all(word in excerpt for word in (b"java", b"out of memory", b"0.99"))
+    assert report_excerpt("log/shop", data) is None
+    assert report_excerpt(PART, b"damaged") is None
+
+
+@pytest.mark.real_time
+def test_password_in_a_command_line_is_masked_where_it_is_read() -> None:
+    argv = ["sh", "-c", "echo; read line", "--password=Process-7391"]
+    with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        assert process.stdout is not None and process.stdout.readline()
+        assert command_of(process.pid) == "sh -c echo; read line --password=•••"

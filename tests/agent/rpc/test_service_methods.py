@@ -1,4 +1,4 @@
-"""The output of failed commands is for admins."""
+"""The output of failed commands is for admins, and a member reads only the cause of a failure."""
 
 from __future__ import annotations
 
@@ -6,9 +6,11 @@ import asyncio
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
+from agent.host.services.service import FoundService
 from agent.mesh.access.guard import Guard
 from agent.rpc.service_methods import ServiceMethods
 from discovery.errors import Refused
@@ -34,3 +36,25 @@ def test_output_of_failed_commands_is_for_admins(
     with pytest.raises(Refused) as why:
         asyncio.run(main())
     assert why.value.code == code
+
+
+@pytest.mark.parametrize(
+    ("kind", "name", "cause"),
+    [("container", "broken", "error: no such table"), ("container", "working", ""), ("unit", "broken", "")],
+)
+def test_member_gets_one_log_line_and_only_of_a_failed_container(kind: Any, name: str, cause: str) -> None:
+    async def read_log(service: FoundService, query: object) -> Any:
+        for line in ("starting", "error: no such table"):
+            yield {"at_ms": None, "line": line}
+
+    services: Any = SimpleNamespace(
+        find_log=AsyncMock(return_value=FoundService(kind, name)),
+        failed_containers=AsyncMock(return_value=[SimpleNamespace(name="broken")]),
+        read_log=read_log,
+    )
+    nobody: Any = None
+    methods: Any = Guard(1, "web-1").protect(
+        ServiceMethods(nobody, nobody, nobody, services, nobody).methods()
+    )
+    link = SimpleNamespace(login=SimpleNamespace(kind="member", role=None, node=2))
+    assert asyncio.run(methods["log_cause"](link, {"name": name})) == {"line": cause}
