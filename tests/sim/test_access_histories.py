@@ -13,7 +13,8 @@ import pytest
 
 from tests.sim.access.history import BEGINNINGS, WEIGHTS, play
 
-DEFAULT_SEEDS = (1, 4, 2, 3, 0)
+DEFAULT_SEEDS = (1, 2, 0, 17)
+"""Together, these histories use every step. A change to the steps or their weights changes every history."""
 SOAK_HISTORIES = 100
 
 
