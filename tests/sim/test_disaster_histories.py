@@ -13,7 +13,8 @@ import pytest
 
 from tests.sim.access.disasters.history import generate, play, shrink
 
-DEFAULT_SEEDS = (5, 4)
+DEFAULT_SEEDS = (13, 317, 2115)
+"""A backdated grant, and two deploys of hosts on which a thief has removed others. A change to the steps changes them."""
 SOAK_HISTORIES = 60
 
 

@@ -15,6 +15,7 @@ from agent.mesh.admission.access_handover import (
     changes_sides,
     is_other_side,
     refused_removals,
+    stolen_keys,
     with_needed_genesis,
 )
 from discovery.error_log import log_and_ignore
@@ -98,11 +99,15 @@ def may_change_sides(host: InspectedHost, access: AccessSet, signers: Collection
     Such an operator's machine has merely met one side first, which may be the thief's.
     """
     own = host_access(host, access.mesh)
-    if not changes_sides(own, access, [host.key_id or ""]) or not refused_removals(access, own):
+    dropped_ids = refused_removals(access, own)
+    if not changes_sides(own, access, [host.key_id or ""]) or not dropped_ids:
         return True
+    # A host that has since stored the operator's revocation still has what the revoked key signed before.
+    opponents = stolen_keys(access) | {entry.keys[0] for entry in own.entries if entry.id in dropped_ids}
     is_party = any(
-        isinstance(entry.op.args, Revoke) and entry.id not in own.ids and entry.keys[0] in signers
+        entry.id not in own.ids or entry.op.args.fingerprint in opponents
         for entry in access.entries
+        if isinstance(entry.op.args, Revoke) and entry.keys[0] in signers
     )
     hosts_side = own.merged(access.records).access
     return is_party or not any(hosts_side.is_admin(key, now_ms) for key in signers)

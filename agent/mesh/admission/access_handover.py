@@ -6,11 +6,23 @@ from collections.abc import Iterable
 
 from agent.chain.admin.access_set import AccessSet
 from agent.chain.admin.genesis import initial_state, saved_rows
+from agent.core.ops.access_args import Remove
 
 
-def is_other_side(own: AccessSet, other: AccessSet) -> bool:
-    """Returns True after mutual revocations: each set refuses a revocation or removal that the other one has."""
-    return bool(refused_removals(own, other) and refused_removals(other, own))
+def is_other_side(own: AccessSet, admins: AccessSet) -> bool:
+    """Returns True if a host has a thief's revocation or removal, or each set refuses one that the other has."""
+    refused_ids = refused_removals(admins, own)
+    stolen = stolen_keys(admins)
+    signers = {entry.keys[0] for entry in own.entries if entry.id in refused_ids}
+    # The admin's side has no grant for a key that the thief has granted unseen.
+    follows_thief = bool(stolen) and any(key in stolen or key not in admins.state.grants for key in signers)
+    return follows_thief or bool(refused_ids and refused_removals(own, admins))
+
+
+def stolen_keys(access: AccessSet) -> set[str]:
+    """Returns the fingerprints of the operators that `--stolen` has revoked."""
+    removals = (entry.op.args for entry in access.entries if isinstance(entry.op.args, Remove))
+    return {removal.known.key for removal in removals if removal.known is not None}
 
 
 def refused_removals(own: AccessSet, other: AccessSet) -> set[bytes]:

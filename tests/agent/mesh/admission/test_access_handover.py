@@ -6,6 +6,7 @@ import pytest
 
 from agent.chain.admin.access_record import signed_record
 from agent.chain.admin.access_set import AccessSet
+from agent.core.ops.access_args import known_records
 from agent.mesh.admission.access_handover import handed_over, with_needed_genesis
 from agent.process.event_log import wall_ms
 from discovery.identity import Identity
@@ -53,6 +54,13 @@ def test_host_on_the_other_side_of_mutual_revocations_adopts_the_admins_side() -
     result = handed_over(own, revoking(BASE, ANN, BOB), [HOST])
     assert revoked(result) == [BOB]
     assert list(result.state.removed) == [OTHER], "the removal of an uninvolved admin stays"
+
+
+def test_host_loses_a_removal_that_a_stolen_key_has_signed_there() -> None:
+    (known,) = known_records(pub_fingerprint(BOB.pub), [])
+    admins = signed(revoking(BASE, ANN, BOB), ANN, "remove", nodes=[], known=known)
+    own = signed(BASE, BOB, "remove", nodes=[OTHER]).merged(admins.records).access
+    assert handed_over(own, admins, [HOST]).records == admins.records
 
 
 def test_removed_host_loses_what_the_thief_has_signed_there() -> None:

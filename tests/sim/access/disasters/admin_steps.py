@@ -85,7 +85,7 @@ def reinstall(site: Site) -> None:
 def undeploy(site: Site) -> None:
     admin = site.choose(site.admins())
     host = site.choose(site.reached_by(admin))
-    site.require(len(site.hosts) > 2)
+    site.require(len(site.hosts) > 2 and any(other is not host for other in site.obeying(admin)))
     site.removed.add(host.machine.node_id)
     site.run(admin, "undeploy", str(host), "--yes")
     if not host.is_running:
