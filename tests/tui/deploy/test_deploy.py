@@ -421,7 +421,7 @@ def test_host_that_is_up_to_date_fails_if_no_node_reaches_it() -> None:
     host.order = AsyncMock(return_value=[])
     membership: Any = AsyncMock(mesh="lab", failure=None)
     membership.wait_until_seen.return_value = False
-    assert asyncio.run(host.task.guarded(_prepare(plan, membership))) is None
+    assert asyncio.run(host.task.guarded(_prepare(plan, AsyncMock(membership=membership)))) is None
     assert host.task.status and host.task.row["reason"].endswith(
         "can reach it; open port 7420, TCP and UDP; ufw is active there, so run as root: `ufw allow 7420`"
     )
@@ -433,7 +433,7 @@ def test_refused_copy_is_started_only_if_no_other_runs_with_its_key(state: str, 
     host.order = AsyncMock(return_value={"id": "1", "addr": "127.0.0.1:7420", "build": "a"})
     membership: Any = AsyncMock(mesh="lab")
     membership.row.return_value = decode_node({"name": "web", "addr": "127.0.0.2:7420", "state": state})
-    asyncio.run(host.task.guarded(_run(planned(host), membership)))
+    asyncio.run(host.task.guarded(_run(planned(host), AsyncMock(membership=membership))))
     assert host.order.called is starts
     assert starts or "is a copy of web, which runs at 127.0.0.2:7420" in host.task.row["reason"]
 
