@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import re
+
 from tests.sim.access.disasters import rules
 from tests.sim.access.disasters.machines import MESH, Machine
 from tests.sim.access.disasters.site import Disk, Host, Key, Site, Theft
 from tests.sim.access.world import CommandResult
+from tui.client.stored_access import access_home
 
 HOST_NAMES = ("web-1", "web-2", "web-3", "web-4")
 COLLEAGUES = ("bob", "cat", "dan")
@@ -36,6 +39,7 @@ def choose_admin(site: Site) -> tuple[Machine, list[str]]:
 
 def deploy(site: Site, admin: Machine, host: Host, *options: str) -> CommandResult:
     result = site.run(admin, "deploy", str(host), "--mesh", MESH, "--yes", *options)
+    assert not re.search(r"\wError: ", result.stdout), "the installer has failed with an exception"
     if result.status == 0:
         host.disk.needs_deploy = len(site.thefts) > 0 and not site.is_calm()
     return result
@@ -209,7 +213,7 @@ def add_admin_as_root(site: Site) -> Machine:
     site.story.append(f"root adds {site.key_of(admin)} to genesis_operators on every host")
     line = f'environment="QD_ROLE=admin" {admin.key.pub_openssh(f"{admin}@laptop")}\n'
     for machine in (*site.laptops, *(host.machine for host in site.hosts)):
-        path = machine.home.mesh_genesis_file(MESH)
+        path = access_home(machine.home, MESH).mesh_genesis_file(MESH)
         if path.exists():
             path.write_text(path.read_text() + line)
     for host in site.hosts:
@@ -243,6 +247,8 @@ def _lock_out_anywhere(site: Site, admin: Machine, theft: Theft) -> bool:
 
 def _deploy_or_replace(site: Site, admin: Machine, host: Host) -> bool:
     result = deploy(site, admin, host)
+    if "only the admin who revoked" in result.stdout:
+        return any(deploy(site, other, host).status == 0 for other in site.admins() if other is not admin)
     if result.status and "qd undeploy" in result.stdout + result.stderr:
         site.run(admin, "undeploy", str(host), "--yes")
         host.disk = Disk()

@@ -190,7 +190,7 @@ class System(FakeHost):
 def _run_module(module: str, arguments: list[str]) -> None:
     with mock.patch.object(sys, "argv", [module, *arguments]), warnings.catch_warnings():
         warnings.simplefilter("ignore", RuntimeWarning)  # this process has imported the module before
-        runpy.run_module(module, run_name="__main__")
+        runpy.run_module(module, run_name="__main__", alter_sys=True)
 
 
 class Logins:
