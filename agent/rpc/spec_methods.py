@@ -8,7 +8,7 @@ import time
 from collections.abc import Iterator, Sequence
 from functools import lru_cache, partial
 
-from agent.chain.admin.admin_rules import SPECS_MIN
+from agent.chain.admin.admin_rules import SPECS_MAX
 from agent.chain.admin.admin_state import Spec
 from agent.context.node_context import NodeContext
 from agent.core.api.specs import ReadsSpecResponse, SpecContent, SpecTextRequest
@@ -125,7 +125,7 @@ async def reads_spec(link: Link, request: SpecContent) -> ReadsSpecResponse:
 def _with_predecessors(specs: Sequence[Spec]) -> Iterator[tuple[Spec | None, Spec]]:
     """Yields (previous, spec), newest first, where `previous` is the last earlier spec that wasn't rolled back."""
     for index in reversed(range(len(specs))):
-        if index == 0 and len(specs) >= SPECS_MIN:
+        if index == 0 and len(specs) >= SPECS_MAX:
             return  # the oldest spec's predecessor may have been dropped from the history
         previous = next((spec for spec in reversed(specs[:index]) if not spec.undone), None)
         yield previous, specs[index]

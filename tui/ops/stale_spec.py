@@ -6,7 +6,7 @@ import logging
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
 
-from agent.chain.admin.admin_rules import SPECS_MIN
+from agent.chain.admin.admin_rules import SPECS_MAX
 from agent.core.formatting import age, date
 from agent.spec.parser import read_spec
 from discovery.errors import QuarterdeckError
@@ -103,8 +103,8 @@ async def _read_versions(history: SpecHistory, listed: list[ListedSpec]) -> list
                 return versions
             chars += len(text)
         versions.append(by_hash[spec.sha256])
-    if len(history.specs) < SPECS_MIN:
-        versions.append({})  # no spec has expired, so the oldest one added all of its entries
+    if len(history.specs) < SPECS_MAX:
+        versions.append({})  # no spec was dropped, so the oldest one added all of its entries
     return versions
 
 

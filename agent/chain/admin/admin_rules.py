@@ -45,7 +45,6 @@ from agent.core.ops.order_args import OrderArgs, OrderRef
 from agent.core.ops.secret_args import AddContact, SecretRef, SetSecret
 from discovery.errors import LocalError, Refused
 from discovery.identity import id_text
-from discovery.time_units import DAY_MS
 
 S = TypeVar("S", bound=Secret)
 
@@ -56,11 +55,8 @@ MAINTENANCE_STATES = frozenset(
 ACKS_MAX = 2_000
 SILENCES_MAX = 256
 FORGOTTEN_MESHES_MAX = 2_000
-SPECS_MIN = 50
-"""Minimum number of recent specs in the history, regardless of their age."""
-SPEC_RETENTION_MS = 90 * DAY_MS
-"""Retention time of the spec history."""
 SPECS_MAX = 1_000
+"""Number of recent specs in the history. The records with the texts of older specs aren't deleted."""
 JOBS_MAX = 50
 """Number of recent jobs that the state retains."""
 EVERY_INCARNATION = 2**62
@@ -283,7 +279,7 @@ def _apply_spec(state: FoldState, new: Spec, base: str | None, applied_ids: Cont
         if base is not None and base not in current_ids and (not base or base in applied_ids):
             state.unseen = {**state.unseen, old.op_id: new.op_id}
     state.spec = new
-    state.specs = _listed_specs((*state.specs, new))
+    state.specs = (*state.specs, new)[-SPECS_MAX:]
 
 
 def _change_desired(
@@ -334,23 +330,17 @@ def _undo_spec(state: FoldState, event: AdminEvent) -> None:
     )
 
 
-def _listed_specs(specs: tuple[Spec, ...]) -> tuple[Spec, ...]:
-    """Applies the retention limits to the spec history. The records with the specs' texts aren't deleted."""
-    since_ms = specs[-1].at_ms - SPEC_RETENTION_MS
-    first = 0
-    while len(specs) - first > SPECS_MIN and specs[first].at_ms < since_ms:
-        first += 1
-    return specs[max(first, len(specs) - SPECS_MAX) :]
-
-
 def _add_silence(state: FoldState, new: Silence) -> None:
-    """Adds a silence to the state, replacing any silence with the same filter, and drops expired silences."""
+    """Adds a silence to the state, replacing any silence with the same filter. One without a duration only removes.
+
+    Expired silences stay until their room is needed, because the clock that dated the record may be wrong.
+    """
     silences = {**state.silences, new.locator: new}
-    active = sorted(
-        (each for each in silences.values() if each.until_ms > new.at_ms),
+    kept = sorted(
+        (each for each in silences.values() if each.until_ms > each.at_ms),
         key=lambda each: (each.until_ms, each.locator),
     )
-    state.silences = {each.locator: each for each in active[-SILENCES_MAX:]}
+    state.silences = {each.locator: each for each in kept[-SILENCES_MAX:]}
 
 
 def _forget_mesh(state: FoldState, name: str, position: Position) -> None:

@@ -338,10 +338,11 @@ def test_spec_of_a_clock_set_back_counts_though_the_released_build_noted_no_plac
         assert [each.op_id for each in state.specs] == [ahead.op_id, later.op_id]
 
 
-@pytest.mark.parametrize(("days", "left"), [(1, 60), (3, 50)])
-def test_specs_stay_listed_for_90_days_and_the_last_50_for_ever(days: int, left: int) -> None:
-    """Sixty specs, each so many days after the one before."""
-    specs = [spec(f"{n}", n, NOW_MS + n * days * 86_400_000, A) for n in range(1, 61)]
+@pytest.mark.parametrize(("limit", "left"), [(1000, 60), (50, 50)])
+def test_specs_are_dropped_by_their_number_and_never_by_a_clock(monkeypatch, limit: int, left: int) -> None:
+    monkeypatch.setattr("agent.chain.admin.admin_rules.SPECS_MAX", limit)
+    specs = [spec(f"{n}", n, NOW_MS + n, A) for n in range(1, 60)]
+    specs.append(spec("ten years ahead", 60, NOW_MS + 3650 * 86_400_000, A))
     state = folded(specs).state
     assert [each.op_id for each in state.specs] == [each.op_id for each in specs[-left:]]
     assert state.spec == state.specs[-1]
@@ -479,7 +480,7 @@ def lively(seed: int) -> tuple[Made, ...]:
             args = {"fingerprint": fingerprint(dice.choice(people)), "last": last}
             message = mesh_op("revoke_operator", args, n, commits, at_ms)
         elif kind < 0.3:
-            args = {"line": line(dice.choice(people), "x", dice.choice(("admin", "operate")))}
+            args = {"line": line(dice.choice(people), "x", dice.choice(("admin", "operate", "observe")))}
             message = mesh_op("grant_operator", args, n, commits, at_ms)
         elif kind < 0.36:
             printed = own_body("maintenance", state=dice.choice(("maintenance", "recovery")))
@@ -514,7 +515,10 @@ def scratch(seed: int) -> tuple[AdminState, list[tuple[bytes, str | None]]]:
     judge = AuthorityCheck(GENESIS, access)
     verdicts = [(each.digest, judge.void_reason(each)) for each in events]
     now = judge.state
-    return AdminState(now.nodes, access.roster, access.cuts, now.spec, now.unseen, specs=now.specs), verdicts
+    state = AdminState(
+        now.nodes, access.roster, access.cuts, now.spec, now.unseen, specs=now.specs, removed=access.removed
+    )
+    return state, verdicts
 
 
 @cache
@@ -592,7 +596,7 @@ def test_same_records_come_to_the_same_state_as_ever() -> None:
     states = [scratch(seed)[0] for seed in range(25)]
     reported = [(now.nodes, now.roster, now.cuts, now.spec) for now in states]
     packed = msgspec.msgpack.encode([FOLD_VERSION, reported], order="deterministic")
-    assert hashlib.sha256(packed).hexdigest()[:16] == "13f02e87e7d685ef"
+    assert hashlib.sha256(packed).hexdigest()[:16] == "f90abf1c660d75cb"
 
 
 @pytest.mark.slow

@@ -168,6 +168,18 @@ def test_newest_acks_are_kept_and_a_silence_ends_only_for_its_locator(chain, mon
     assert chain.state.silences == {"fleet a": Silence("fleet a", NOW_MS + 103, "ops1", NOW_MS + 3, "move")}
 
 
+def test_silence_from_a_clock_that_is_ahead_drops_no_running_silence(chain, monkeypatch):
+    monkeypatch.setattr("agent.chain.admin.admin_rules.SILENCES_MAX", 2)
+    chain.op("silence", locator="fleet running", for_ms=3_600_000)
+    chain.op("silence", locator="fleet expired", for_ms=1)
+    chain.number += 1
+    ahead_ms = NOW_MS + 3650 * 86_400_000
+    args = {"locator": "fleet ahead", "for_ms": 100}
+    body = body_of(mesh_op("silence", args, chain.number, A, at_ms=ahead_ms), OPS1, "ops1")
+    chain.fold.add([event(A, chain.number, Stamp(ahead_ms, 0), body)])
+    assert list(chain.fold.advance().silences) == ["fleet running", "fleet ahead"]
+
+
 def test_mesh_that_is_forgotten_again_gets_a_higher_serial(chain):
     for name in ("shop", "lab", "shop"):
         chain.op("forget_mesh", name=name)

@@ -36,7 +36,7 @@ DIFF_COLOURS = {"+": "green", "-": "red", "@": "cyan"}
 def specs(ctx: click.Context, scope: Scope, selection: RowSelection) -> None:
     """List the specs that were applied to a mesh, newest first. `qd apply --restore ID` rolls back to one.
 
-    The list contains the last 50 specs, and all specs from the last 90 days.
+    The list contains the last 1,000 specs.
 
     \b
     Example:
