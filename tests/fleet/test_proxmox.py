@@ -93,6 +93,25 @@ def test_crash_notifies_once_and_a_requested_stop_does_not(fleet, node, tmp_path
     assert commands(node) == [f"pct shutdown {CONTAINER_ID}", "qm start 100"]
 
 
+@pytest.mark.soak
+def test_failed_backup_notifies_once_and_resolves_with_the_next_backup(fleet, node, tmp_path):
+    with AlertReceiver() as receiver:
+        (tmp_path / "spec.toml").write_text(SPEC)
+        assert fleet.qd("contacts", "add", "phone", receiver.url).returncode == 0
+        assert fleet.qd("apply", str(tmp_path / "spec.toml"), "--yes").returncode == 0
+        node.end_task(node.begin_task("vzdump"), "job errors")
+        assert "a backup failed: job errors" in receiver.wait("vzdump", timeout_s=120)["message"]
+        node.end_task(node.begin_task("vzdump"))
+        assert "has run successfully" in receiver.wait("vzdump", "over", timeout_s=90)["message"]
+        assert len(receiver.of("vzdump")) == 1
+
+        node.end_task(node.begin_task("vzdump", "100"), "job errors")
+        wait_until(lambda: "vzdump-100" in guests(fleet), "the failure is listed")
+        assert fleet.qd("stop", "pve1/vzdump-100", "--yes").returncode == 0
+        assert "vzdump-100" not in guests(fleet)
+    assert commands(node) == []
+
+
 def test_guests_are_listed_and_stopped_and_keep_their_state_while_their_files_hang(fleet, node):
     shop = guests(fleet)["shop"]
     assert (shop["engine"], shop["guest_id"], shop["guest_type"]) == ("proxmox", "100", "vm")

@@ -143,7 +143,7 @@ class Expectations:
                 logger.debug("%s of %s is now %s", name, source, observation.status)
             if state is not None:
                 after[name] = state
-        self._replace(source, after)
+        self.replace(source, after)
         return self.verdicts(source)
 
     def verdicts(self, source: str) -> dict[str, Verdict]:
@@ -156,7 +156,7 @@ class Expectations:
 
     def expect(self, source: str, name: str, boot: Boot) -> None:
         """Records that a service was started during this boot, although no poll has seen it running."""
-        self._replace(source, {**self.remembered(source), name: TrackedService(boot.id, is_expected=True)})
+        self.replace(source, {**self.remembered(source), name: TrackedService(boot.id, is_expected=True)})
 
     def record_stop(self, source: str, name: str, stopped_us: int = 0) -> None:
         """Records that an operator has stopped a service, which is then no longer expected to run.
@@ -167,13 +167,14 @@ class Expectations:
         state = services.pop(name, None)
         if state is not None and state.is_established:
             services[name] = TrackedService(state.boot, was_expected=True, stopped_us=stopped_us)
-        self._replace(source, services)
+        self.replace(source, services)
 
     def forget(self, source: str) -> None:
         """Stops tracking all services of a service manager that was removed."""
-        self._replace(source, {})
+        self.replace(source, {})
 
-    def _replace(self, source: str, services: dict[str, TrackedService]) -> None:
+    def replace(self, source: str, services: dict[str, TrackedService]) -> None:
+        """Sets the state of all services of a source, and stores it."""
         if services == self.remembered(source):
             return
         before = self._persistent_state()

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Literal, Protocol
+from collections.abc import Collection, Sequence
+from typing import Literal, Protocol, runtime_checkable
 
 import msgspec
 
@@ -66,6 +66,32 @@ class Guest(msgspec.Struct, frozen=True, kw_only=True):
     cpu: float | None = None
     """Share of the host's processors, 0 to 1. By default, measured from the processes of `cgroup` and `pid`."""
     mem_bytes: int | None = None
+
+
+class Backup(msgspec.Struct, frozen=True, kw_only=True):
+    """Backup task that has ended."""
+
+    id: str
+    guest_id: str
+    """Empty if the task concerned several guests."""
+    error: str
+    """Empty if the task has succeeded."""
+    is_aborted: bool
+    saved: Collection[str]
+    """Ids of the guests that the task has backed up."""
+    failed: Collection[str]
+    """Ids of the guests whose backup has failed. Empty if the task failed as a whole."""
+
+
+@runtime_checkable
+class BackupLog(Protocol):
+    """Part of a `Hypervisor` that makes backups itself."""
+
+    def guest_ids(self) -> Collection[str]:
+        """Returns the ids of this host's guests and templates at the last read."""
+
+    def backups_after(self, last_id: str | None) -> Sequence[Backup]:
+        """Returns the backups that ended after the given one, in that order; for None, only the latest. Blocks."""
 
 
 class Hypervisor(Protocol):

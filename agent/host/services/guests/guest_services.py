@@ -60,13 +60,14 @@ class Guests:
         return [row for row in self.last_rows() if row.bad or row.note]
 
     def last_rows(self) -> list[Service]:
-        """Returns the guests as they were last read."""
+        """Returns the guests and their failed backups as they were last read."""
         guests = self._by_id()
         names = Counter([*self._other_names(), *(guest.name for _, guest in guests.values())])
-        return [
+        rows = [
             msgspec.structs.replace(watch.row(guest), guest_id=guest_id, shares_name=names[guest.name] > 1)
             for guest_id, (watch, guest) in guests.items()
         ]
+        return rows + [row for watch in self._watches.values() for row in watch.backups.rows()]
 
     def _by_id(self) -> dict[str, tuple[HypervisorWatch, Guest]]:
         """Returns the guests by an id that is unique on this host."""
@@ -143,11 +144,20 @@ class Guests:
         """Starts, stops or restarts a guest that `find` has just returned. Raises Refused if its state is unknown."""
         found = self._by_id().get(guest_id)
         if found is None:
-            raise Refused("unknown", f"guest {guest_id} no longer exists")
+            return self._dismiss_backup(verb, guest_id)
         watch, guest = found
         if watch.reading.unread():
             raise lookup_error(guest.name, [each.reason for each in watch.reading.unread()])
         return await self._control.control(verb, watch, guest)
+
+    def _dismiss_backup(self, verb: str, name: str) -> Outcome:
+        for watch in self._watches.values():
+            if any(row.name == name for row in watch.backups.rows()):
+                if verb != "stop":
+                    raise Refused("off_limits", f"{name} is a backup task; start it in {watch.kind.engine}")
+                watch.backups.dismiss(name)
+                return "done", "stopped", None
+        raise Refused("unknown", f"guest {name} no longer exists")
 
 
 def _escaped(guest_id: str) -> str:

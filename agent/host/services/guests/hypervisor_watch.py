@@ -6,6 +6,7 @@ import importlib
 import logging
 import time
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -14,7 +15,8 @@ from agent.core.lists.listing import UnreadSource
 from agent.core.reading import Reading
 from agent.host.changes import host_parts
 from agent.host.services.expectations import Boot, Expectations
-from agent.host.services.guests.guest import Guest, Hypervisor
+from agent.host.services.guests.failed_backups import FailedBackups
+from agent.host.services.guests.guest import BackupLog, Guest, Hypervisor
 from agent.host.services.guests.guest_expectations import ExpectedGuests, Moment
 from agent.host.services.guests.hypervisors import HypervisorKind
 from agent.host.services.service import Service, mark_stale
@@ -48,6 +50,7 @@ class HypervisorWatch:
         self.kind = kind
         self.reading = Reading[Sequence[Guest]](kind.engine, ())
         self.expected = ExpectedGuests(kind.engine, expectations)
+        self.backups = FailedBackups(kind.engine, expectations)
         self.moved: set[str] = set()
         """Ids of the guests that have migrated to another host."""
         self._folder = root / kind.folder
@@ -67,6 +70,10 @@ class HypervisorWatch:
         engine = self.kind.engine
         try:
             listed = await call_on_path(self._folder, self.backend.read)
+            if isinstance(self.backend, BackupLog):
+                read_backups = partial(self.backend.backups_after, self.backups.last_id)
+                backups = await call_on_path(self._folder, read_backups)
+                self.backups.update(backups, self.backend.guest_ids(), current_moment())
         except PermissionError as error:
             advice = group_grant(self.kind.group) if self.kind.group else needs_root()
             message = f"{engine}: no permission to read its guests; {advice}"
@@ -100,7 +107,8 @@ class HypervisorWatch:
 
     @property
     def has_problems(self) -> bool:
-        return any(map(self.expected.may_have_problem, self.reading.value))
+        has_failed_backup = any(row.bad for row in self.backups.rows())
+        return has_failed_backup or any(map(self.expected.may_have_problem, self.reading.value))
 
     @property
     def is_due(self) -> bool:

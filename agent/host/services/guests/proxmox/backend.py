@@ -7,13 +7,13 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 
 import msgspec
 from msgspec.structs import replace
 
-from agent.host.services.guests.guest import Guest, GuestState, GuestType, Stop
+from agent.host.services.guests.guest import Backup, Guest, GuestState, GuestType, Stop
 from agent.host.services.guests.guest_files import running_lxc_folders
 from agent.host.services.guests.proxmox.cluster_files import ClusterFiles, ClusterState
 from agent.host.services.guests.proxmox.cluster_formats import GuestConfig, Placement, Sample
@@ -115,11 +115,16 @@ class Proxmox:
 
         listed = {id_: each for id_, each in self._tracked.items() if not each.config.is_template}
         # The tasks are read last, so that they include the request behind each stop that this poll has seen.
-        if any(each.run is None or each.config.lock for each in listed.values()):
-            self._tasks.refresh()
+        self._tasks.refresh()
         guests = [self._describe(id_, tracked, poll) for id_, tracked in listed.items()]
         _add_boot_delay(guests, cluster.boot_delay_s)
         return guests + _guests_elsewhere(cluster)
+
+    def guest_ids(self) -> Collection[str]:
+        return self._tracked.keys()
+
+    def backups_after(self, last_id: str | None) -> Sequence[Backup]:
+        return self._tasks.backups_after(last_id)
 
     def commands(self, verb: str, guest: Guest) -> list[list[str]]:
         # The unit of a container is never used, because it bypasses locks and HA.

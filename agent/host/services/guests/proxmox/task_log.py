@@ -1,4 +1,4 @@
-"""Reads Proxmox's log of tasks, which shows who started or stopped a guest. A crash leaves no task."""
+"""Reads Proxmox's log of tasks, which shows the backups, and who started or stopped a guest. A crash leaves no task."""
 
 from __future__ import annotations
 
@@ -10,7 +10,8 @@ from typing import Literal
 
 import msgspec
 
-from agent.host.services.guests.guest_files import ParsedFiles
+from agent.host.services.guests.guest import Backup
+from agent.host.services.guests.guest_files import ParsedFiles, read_tail
 
 logger = logging.getLogger(__name__)
 
@@ -45,6 +46,10 @@ _TASK = re.compile(
     r"(?: (?P<end>[0-9A-Fa-f]{8})\b(?P<status>.*))?"
 )
 _BACKUP_STEP = re.compile(r"Starting Backup of VM (\d+)|INFO: stopping (?:virtual guest|vm)\b")
+_SAVED = re.compile(r"INFO: Finished Backup of VM (\d+)")
+_FAILED = re.compile(r"ERROR: Backup of VM (\d+) failed")
+_ABORTED = re.compile(r"interrupted by signal|received interrupt")
+BACKUP_LOG_MAX_BYTES = 8 << 20
 BULK = ""
 """Guest id of a task that concerns several guests."""
 
@@ -110,6 +115,7 @@ class TaskLog:
         self._backup_logs = ParsedFiles(parse_backup_stops)
         self._parsed: list[list[Task]] = []
         self._by_guest: dict[str, list[Task]] = {}
+        self._ended_backups: dict[str, Task] = {}
 
     def refresh(self) -> None:
         """Reads the files that have changed."""
@@ -120,11 +126,36 @@ class TaskLog:
         active, index, rotated = parsed
         self._by_guest = _group_by_guest([*rotated, *index, *reversed(active)])
         self._drop_stops_by_backups()
+        self._ended_backups = {task.upid: task for task in (*rotated, *index) if task.action == "backup"}
         self._parsed = parsed
 
     def tasks_of(self, guest_id: str) -> Sequence[Task]:
         """Returns a guest's tasks, oldest first."""
         return self._by_guest.get(guest_id, ())
+
+    def backups_after(self, last_id: str | None) -> list[Backup]:
+        """Implements `BackupLog.backups_after`. The order is that of the files, so it doesn't depend on the clock."""
+        ids = list(self._ended_backups)
+        if last_id is None:
+            ids = ids[-1:]
+        elif last_id in ids:
+            ids = ids[ids.index(last_id) + 1 :]
+        return [self._read_backup(self._ended_backups[upid]) for upid in ids]
+
+    def _read_backup(self, task: Task) -> Backup:
+        try:
+            text = read_tail(self._log_path(task), BACKUP_LOG_MAX_BYTES)
+        except FileNotFoundError:
+            text = ""
+        return Backup(
+            id=task.upid,
+            guest_id=task.guest_id,
+            error=task.error,
+            # Proxmox kills a task that is slow to abort, and only its log then shows the request.
+            is_aborted=bool(task.error and (_ABORTED.search(task.error) or _ABORTED.search(text))),
+            saved=set(_SAVED.findall(text)),
+            failed=set(_FAILED.findall(text)),
+        )
 
     def has_subtasks(self, bulk: Task) -> bool:
         """Returns True if the log shows on which guests a bulk task has acted."""
@@ -154,7 +185,10 @@ class TaskLog:
         self._backup_logs.prune()
 
     def _stopped_by(self, backup: Task) -> set[str]:
-        return self._backup_logs.get(f"{self._folder}/{backup.start_s % 16:X}/{backup.upid}") or set()
+        return self._backup_logs.get(self._log_path(backup)) or set()
+
+    def _log_path(self, task: Task) -> str:
+        return f"{self._folder}/{task.start_s % 16:X}/{task.upid}"
 
 
 def _group_by_guest(tasks: Iterable[Task]) -> dict[str, list[Task]]:

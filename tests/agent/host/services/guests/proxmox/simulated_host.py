@@ -90,7 +90,9 @@ class SimulatedHost:
     def close(self):
         self._loop.close()
 
-    def restart_agent(self):
+    def restart_agent(self, *, is_first_start=False):
+        if is_first_start:
+            self._stored = {}
         expectations = Expectations(self._stored, lambda stored: setattr(self, "_stored", stored))
         (kind,) = (kind for kind in HYPERVISORS if kind.engine == "proxmox")
         self.watch = HypervisorWatch(kind, self.node.root, expectations)
