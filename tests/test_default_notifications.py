@@ -13,7 +13,7 @@ NOTES = {
     "core/lists/chains.py:chain_problems": ["down to one copy"],
     "core/lists/checks.py:_RANKS": [],  # `check warning`
     "core/lists/checks.py:_base_problem": ["fewer times than", "never been reached", "no report yet"],
-    "core/lists/daemons.py:_rank": ["noisy unit", "logs errors", "too few instances", "read-only hosts"],
+    "core/lists/daemons.py:_rank": ["noisy unit", "logs errors", "too few instances"],
     "core/lists/defects.py:defect_problems": ["in its own files"],
     "core/lists/disks.py:_rank": ["filling up"],
     "core/lists/failures.py:failure_problems": ["another failure is over"],

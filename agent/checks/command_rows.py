@@ -33,7 +33,6 @@ def with_command_results(
     offline = [host for host in roster.runners(status.check.on) if not host.present]
     away = [CheckHost(host.name, host.key, absent=True) for host in offline]
     are_all_offline_as_expected = not online_states and bool(offline) and all(map(_may_be_offline, offline))
-    is_skipped_everywhere = roster.matches_only_read_only(status.check.on)
     has_offline_failure = any(host.key in status.history.failed for host in offline)
     return replace(
         row,
@@ -42,7 +41,7 @@ def with_command_results(
         away=[] if online_states else away,
         results=_host_results(status, now),
         # `lost` means that the check has unexpectedly stopped being monitored.
-        lost=row.state == UNKNOWN and not are_all_offline_as_expected and not is_skipped_everywhere,
+        lost=row.state == UNKNOWN and not are_all_offline_as_expected,
         every_ms=every_ms(status.check),
         failures=status.check.failures or FAILURES,
         # `in_doubt` keeps the alert open: a failing host that went offline hasn't recovered.

@@ -32,7 +32,6 @@ from agent.jobs.window_plan import (
     open_since,
     plan_missed,
     plan_window,
-    selects_only_read_only,
     spec_violation,
 )
 from agent.mesh.inventory.inventory import Inventory
@@ -113,7 +112,6 @@ class PatchWindows:
                     self._note_wait(entry, start_ms, "the spec is waiting for `qd confirm`")
             return LONGEST_SLEEP_S
         self._since_ms = {entry: self._since_ms.get(entry, spec.at_ms) for entry in entries}
-        self._skip_read_only_entries(now_ms)
         has_missed = await self._record_missed(spec, now_ms)
         # Jobs are timed by the system clock. While that is wrong, the window is left to another host, or missed.
         due = self._due_windows(entries, now_ms) if abs(CLOCK.error_ms()) < CLOCK_SKEW_MS else []
@@ -129,13 +127,6 @@ class PatchWindows:
             return WAITING_S
         self._due_since = {}
         return _sleep_s(entries, now_ms, WAITING_S if has_missed else LONGEST_SLEEP_S)
-
-    def _skip_read_only_entries(self, now_ms: int) -> None:
-        """Ignores all windows up to now of the entries that select only read-only hosts."""
-        nodes = self._nodes()
-        for entry in self._since_ms:
-            if selects_only_read_only(entry, nodes):
-                self._since_ms[entry] = now_ms + 1
 
     def _due_windows(self, entries: Sequence[PatchSpec], now_ms: int) -> list[tuple[int, PatchSpec]]:
         """Returns the start time and entry of each open patch window that has no job yet, oldest first."""
@@ -159,7 +150,7 @@ class PatchWindows:
             start_ms = next_time(entry.schedule, entry.timezone, now_ms)
             if start_ms is None or start_ms - now_ms > SKIP_AHEAD_S * 1000:
                 continue
-            if window_id(entry.name, start_ms) not in jobs and not selects_only_read_only(entry, nodes):
+            if window_id(entry.name, start_ms) not in jobs:
                 imminent.append((start_ms, entry))
         return imminent
 

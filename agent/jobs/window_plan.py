@@ -111,12 +111,6 @@ def why_left_out(host: KnownHost) -> str | None:
     return None
 
 
-def selects_only_read_only(entry: PatchSpec, nodes: Iterable[KnownHost]) -> bool:
-    """Returns True if all hosts of an entry are read-only, so that its windows have no work and can't be missed."""
-    selected = [node.record for node in nodes if selects(entry, node.record)]
-    return bool(selected) and all(record.is_read_only for record in selected)
-
-
 def plan_window(
     entry: PatchSpec, start_ms: int, nodes: Sequence[KnownHost], first: Collection[str] = ()
 ) -> tuple[Window, JobArgs] | None:

@@ -10,7 +10,6 @@ from agent.core.lists.daemons import ListedDaemon
 from agent.core.lists.list_spec import Row
 from agent.core.lists.listing import Listing
 from agent.core.planned_work import is_planned
-from agent.core.restrictions import READ_ONLY
 from agent.mesh.inventory.inventory import Inventory
 from agent.programs.assignments import Assignments
 from agent.programs.node_chains import DEAD_NODE_TTL_S, NodeChains
@@ -18,7 +17,7 @@ from agent.spec.placement import may_run
 from agent.spec.secret_rights import lacks_secrets
 from agent.spec.selector import read_selector
 from agent.spec.spec_file import DaemonSpec
-from agent.spec.unschedulable import NodeAvailability, Unschedulable, daemons_missing_from, unschedulable
+from agent.spec.unschedulable import NodeAvailability, daemons_missing_from, unschedulable
 from discovery.identity import id_text
 from discovery.lifecycle import Evidence, State
 from discovery.member import Record
@@ -62,7 +61,7 @@ class MissingDaemons:
                 obstacle=missing.obstacle,
                 absent_nodes=[id_text(node) for node in missing.absent],
                 barred_nodes=[id_text(node) for node in missing.unavailable],
-                held_for=_held_for(missing),
+                held_for="drain" if missing.planned else None,
             )
             for missing in unschedulable(self._assignments.spec, plan, self._placement_candidates())
         ]
@@ -218,13 +217,6 @@ class MissingDaemons:
                     restarts=daemon["restarts"] if isinstance(daemon["restarts"], int) else None,
                     age_ms=max(0, round((now - seen_at) * 1000)),
                 )
-
-
-def _held_for(missing: Unschedulable) -> str | None:
-    """Returns the harmless reason for which a daemon lacks instances, or None if the lack is a failure."""
-    if missing.is_skipped:
-        return READ_ONLY
-    return "drain" if missing.planned else None
 
 
 def unmatched_adoptions(daemons: Iterable[DaemonSpec], running: Container[object]) -> list[DaemonSpec]:

@@ -56,8 +56,6 @@ class Unschedulable(msgspec.Struct, frozen=True):
     """Ids of the matching nodes that can't run the daemon, such as dead or cordoned nodes."""
     planned: bool = False
     """True if a matching node is drained, in maintenance or being updated."""
-    is_skipped: bool = False
-    """True if only read-only hosts match, so that the daemon isn't expected to run."""
 
     @property
     def reason(self) -> str:
@@ -87,10 +85,7 @@ def unschedulable(spec: FleetSpec, plan: Plan, nodes: Iterable[NodeAvailability]
         absent = tuple(node.id for node in matching if node.absent and not node.runs_no_programs)
         unavailable = tuple(node.id for node in _unavailable_nodes(matching))
         planned = any(node.planned and not node.runs_no_programs for node in matching)
-        is_skipped = bool(matching) and all(node.is_read_only for node in matching)
-        daemons.append(
-            Unschedulable(daemon.name, wanted, placed, reason, absent, unavailable, planned, is_skipped)
-        )
+        daemons.append(Unschedulable(daemon.name, wanted, placed, reason, absent, unavailable, planned))
     return daemons
 
 

@@ -218,7 +218,7 @@ def test_spec_skips_the_host_and_names_it(mixed: Fleet) -> None:
     daemons = {(row["name"], row["node"], row["held_for"]) for row in mixed.qd_json("daemons", "--all")}
     assert daemons == {
         ("everywhere", "web", None),
-        ("only-there", None, READ_ONLY),
+        ("only-there", None, None),
         ("adopted", None, None),
     }
 
@@ -228,7 +228,7 @@ def test_spec_skips_the_host_and_names_it(mixed: Fleet) -> None:
     wait_until(lambda: states() == {"plugin": "up", "local-plugin": "unknown"}, lambda: str(states()))
     gaps = [row for row in mixed.qd_json("unwatched") if "plugin" in row["subject"]]
     assert ("nas", "check plugin") in {(row["node"], row["subject"]) for row in gaps}
-    assert not any(row["lost"] for row in gaps)
+    assert {row["subject"] for row in gaps if row["lost"]} == {"local-plugin"}
     assert not (mixed.home / "written").exists()
 
 

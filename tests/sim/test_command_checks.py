@@ -297,7 +297,7 @@ def test_check_with_a_host_header_is_described_by_the_url_of_its_site() -> None:
 
 
 @pytest.mark.slow
-def test_conversion_to_read_only_ends_the_hosts_alert_and_raises_no_other() -> None:
+def test_conversion_to_read_only_ends_the_hosts_alert_and_a_check_without_hosts_is_not_watched() -> None:
     watched = Watched()
     watched.exits(n2="down")
     assert watched.titles() == ["check failed: queue on n2"]
@@ -306,6 +306,7 @@ def test_conversion_to_read_only_ends_the_hosts_alert_and_raises_no_other() -> N
         watched.world.kill(host)
         watched.world.machines[host].is_read_only = True
         watched.world.start(host)
-        titles += watched.titles(1000)
-    assert len(titles) == 1 and not watched.mesh.known_alerts.unclosed(), titles
+        titles.append(watched.titles(1000))
+    assert [len(each) for each in titles] == [1, 1], titles
+    assert [alert.name for alert in watched.mesh.known_alerts.unclosed()] == ["not watched"]
     assert watched.world.rows()["queue"].reason.endswith("run no commands: n2, n3")

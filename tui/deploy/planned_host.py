@@ -142,7 +142,7 @@ class PlannedHost(NamedHost):
             return ""
         return (
             f"remove {', '.join(self.adopted)} from the spec, because an adopted service that only read-only hosts "
-            "have raises an alert if its `on` also selects other hosts"
+            "have raises an alert"
         )
 
     def secrets_text(self) -> str:

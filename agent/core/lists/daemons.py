@@ -86,7 +86,7 @@ class ListedDaemon(Listed, frozen=True, kw_only=True):
     held_for: Annotated[
         str | None,
         Doc(
-            "why the daemon isn't running, if nothing has failed: `drain`, `read_only`, `done` (finished), `start` "
+            "why the daemon isn't running, if nothing has failed: `drain`, `done` (finished), `start` "
             "(awaits its snapshot) or `daemon` (awaits another daemon)",
             kind="word",
         ),

@@ -494,10 +494,9 @@ def test_read_only_host_starts_a_window_that_leaves_it_out(mesh, host):
     assert (mesh.row["state"], mesh.row["left_out"]) == ("done", {"a": "read-only"})
 
 
-def test_window_of_only_read_only_hosts_is_not_missed(mesh, host):
+def test_window_of_only_read_only_hosts_is_missed(mesh, host):
     host.set_record(restriction="read_only")
     apply_spec(mesh, on='"node=a"')
-    run_until(mesh, MISSED_S)
-    host.set_record(restriction="")
     run_until(mesh, OPENS_AGAIN_S - 1)
-    assert mesh.jobs == {}
+    assert [job.missed for job in mesh.jobs.values()] == ["none of its hosts can be patched now"]
+    assert mesh.row["left_out"] == {"a": "read-only"}
