@@ -13,8 +13,8 @@ import pytest
 
 from tests.sim.access.disasters.history import generate, play, shrink
 
-DEFAULT_SEEDS = (13, 317, 2115)
-"""A backdated grant, and two deploys of hosts on which a thief has removed others. A change to the steps changes them."""
+DEFAULT_SEEDS = (13, 1019, 317, 2115)
+"""Two backdated grants, and two deploys after a thief has removed hosts. A change to the steps changes every history."""
 SOAK_HISTORIES = 60
 
 

@@ -271,7 +271,9 @@ class LockOutSession:
         access = await fetch_access(client)
         rows = (await client.fetch(OPERATORS, Query(mesh=client.mesh))).typed_rows()
         keys = {key.fingerprint for key in thiefs_keys(theft, rows, await self.signer_keys())}
-        for key in sorted(keys & access.state.grants.keys()):
+        # A restored agent may lack one of the mesh's first operators.
+        operators = {*access.state.grants, *self._sync(client).access.state.grants}
+        for key in sorted(keys & operators):
             ids = [entry.id for entry in access.entries if key in entry.keys]
             for known in known_records(key, ids):
                 require_done(await self._send("remove", {"nodes": [], "known": known}), "voiding records")
