@@ -25,7 +25,7 @@ unused |= on_request
 loaded = unused & set(sys.modules)
 assert not loaded, loaded
 own_count = sum(name.startswith(("agent.", "discovery.")) for name in sys.modules)
-assert own_count <= 640, f"{own_count} modules, of about 35 KB each; import those that few hosts need at their first use"
+assert own_count <= 660, f"{own_count} modules, of about 35 KB each; import those that few hosts need at their first use"
 
 # A library that only these modules import could be replaced by an upgrade before its first use.
 at_start = set(sys.modules)

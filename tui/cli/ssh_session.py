@@ -92,7 +92,7 @@ class ParentAgentLink:
         except BaseException:
             await link.close()
             raise
-        client.tickets = TicketSigner(client, Home.open(None), None)
+        client.add_ticket = TicketSigner(client, Home.open(None), None).add_to
         return client
 
     def _request_socket(self) -> socket.socket:

@@ -31,8 +31,7 @@ from discovery.wording import some_names
 from tui.client.access_sides import merge_sides
 from tui.client.client import Client, PrintLine
 from tui.client.routes import is_refusal, open_fastest_route, routes_to, say_hello
-from tui.client.stored_access import access_home
-from tui.client.verified_client import NodeRemoved, Origin
+from tui.client.stored_access import NodeRemoved, Origin, access_home
 from tui.keys.known_hosts import KnownHost, KnownHosts
 from tui.keys.signers import login_keys
 

@@ -36,8 +36,8 @@ from tui.client.routes import (
     routes_to,
     say_hello,
 )
-from tui.client.stored_access import stored_summary
-from tui.client.verified_client import NodeRemoved, Origin, VerifiedClient
+from tui.client.stored_access import NodeRemoved, Origin, stored_summary
+from tui.client.verified_client import VerifiedClient
 from tui.keys.known_hosts import KnownHost, KnownHosts, lists_other_hosts
 from tui.keys.signers import login_keys
 

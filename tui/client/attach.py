@@ -21,7 +21,7 @@ from tui.client.mesh_config import MeshConfig, local_agents
 from tui.client.mesh_dialer import MeshDialer
 from tui.client.multi_mesh import MultiMeshClient
 from tui.client.reconnect import retry_while_updating
-from tui.client.verified_client import Origin
+from tui.client.stored_access import Origin
 from tui.keys.known_agents import KnownAgents
 from tui.keys.known_hosts import KnownHosts
 

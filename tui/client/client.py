@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Self, TypeVar, cast
 
 import msgspec
@@ -57,8 +57,6 @@ if TYPE_CHECKING:
     from agent.core.api.search import SearchRequest, SearchResponse
     from agent.core.api.user_chains import ChainRecord
     from agent.core.self_test_result import SelfTestResult
-    from tui.client.access_sync import AccessSync
-    from tui.client.ticket_signer import TicketSigner
 
 T = TypeVar("T")
 PrintLine = Callable[[str], None]
@@ -93,7 +91,7 @@ class Client:
         """Id of the node that tables label as `you`. None if the agent runs on an arbitrarily chosen remote host."""
         self.read_only_reason = ""
         """Explains why mesh-wide changes must not be sent through this client. Empty if they are allowed."""
-        self.tickets: TicketSigner | None = None
+        self.add_ticket: Callable[[str, object], Awaitable[object]] | None = None
         """Proves the operator's role to other hosts. None if the client has no access to the operator's keys."""
 
     # A plain client serves one mesh. `MultiMeshClient` overrides the following methods.
@@ -145,10 +143,6 @@ class Client:
         Returns the mesh's current access set, or None if the client has no configuration folder, as in the console over
         ssh. `warn` gets a line if no other host could be asked.
         """
-        return None
-
-    def access_sync(self) -> AccessSync | None:
-        """Returns the owner of this machine's access set, or None if the client has no configuration folder."""
         return None
 
     async def fetch_progressively(
@@ -211,9 +205,9 @@ class Client:
 
     async def with_ticket(self, method: Declaration[Request, Response], request: Request) -> Request:
         """Returns the request with the operator's ticket, if it needs one. This may wait for a touch of the key."""
-        if self.tickets is None:
+        if self.add_ticket is None:
             return request
-        return cast(Request, await self.tickets.add_to(method.name, request))
+        return cast(Request, await self.add_ticket(method.name, request))
 
     async def ask(self, method: Method[Request, Response], request: Request) -> Response:
         """Calls an RPC method like `call`. Raises Refused `old_build` if the agent lacks the method."""

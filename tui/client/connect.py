@@ -19,7 +19,8 @@ from discovery.member import Addr, addr_text
 from discovery.rpc import Empty
 from discovery.sshkey import pub_fingerprint
 from tui.client.client import Client, PrintLine, reaches_node
-from tui.client.verified_client import Origin, VerifiedClient
+from tui.client.stored_access import Origin
+from tui.client.verified_client import VerifiedClient
 from tui.keys.known_agents import KnownAgents, changed_key_message
 
 logger = logging.getLogger(__name__)

@@ -13,7 +13,7 @@ from discovery.errors import QuarterdeckError, Refused, Unreachable
 from tui.client.client import Client, PrintLine
 from tui.client.mesh_agent import attach_agent, first_local_agent
 from tui.client.mesh_config import MeshConfig, local_agents, read_mesh_config
-from tui.client.verified_client import Origin
+from tui.client.stored_access import Origin
 from tui.keys.known_hosts import KnownHost, KnownHosts
 
 logger = logging.getLogger(__name__)

@@ -51,7 +51,6 @@ if TYPE_CHECKING:
     from agent.core.api.node_page import NodePage
     from agent.core.api.past import PastFrame
     from agent.core.api.search import SearchRequest, SearchResponse
-    from tui.client.access_sync import AccessSync
 
 logger = logging.getLogger(__name__)
 T = TypeVar("T")
@@ -107,7 +106,7 @@ class MultiMeshClient(Client):
         self.link = primary.link
         self.hello = primary.hello
         self.entry = primary.entry
-        self.tickets = primary.tickets
+        self.add_ticket = primary.add_ticket
         self.through = primary.through
         self.own_id = primary.own_id
         self.read_only_reason = primary.read_only_reason
@@ -175,9 +174,6 @@ class MultiMeshClient(Client):
         for client in self.mesh_clients():
             await client.verify_agent(warn)
         return await self._primary.verify_agent(warn)
-
-    def access_sync(self) -> AccessSync | None:
-        return self._primary.access_sync()
 
     async def close(self) -> None:
         await self.connections.close()

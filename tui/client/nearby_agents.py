@@ -23,7 +23,7 @@ from tui.client.any_host import HostsUnreachable, attach_any
 from tui.client.client import Client, PrintLine
 from tui.client.connect import LOCAL_TIMEOUT_S, attach_address
 from tui.client.routes import Relay
-from tui.client.verified_client import Origin
+from tui.client.stored_access import Origin
 from tui.keys.known_agents import KnownAgents
 from tui.keys.known_hosts import KnownHost, KnownHosts
 from tui.keys.signers import login_keys

@@ -2,12 +2,32 @@
 
 from __future__ import annotations
 
+import enum
+
 import msgspec
 from msgspec.structs import replace
 
 from agent.core.access_summary import AccessSummary
 from agent.core.api.nodes import Hello
 from agent.process.home import Home
+from discovery.errors import Refused
+
+
+class Origin(enum.Enum):
+    """The source of an agent's address and key, which determines how the agent is verified."""
+
+    STORED = enum.auto()
+    """This machine's known hosts, pinned keys or running agents. Other known hosts can overrule it."""
+    NAMED = enum.auto()
+    """The user's explicit choice, which only a stored removal overrules."""
+    REPORTED = enum.auto()
+    """The directory or mDNS. The agent needs an admission, or a known host that lists it."""
+
+
+class NodeRemoved(Refused):
+    def __init__(self, name: str, mesh: str) -> None:
+        fix = "use another host, or admit this one again with `qd deploy` or an invitation"
+        super().__init__("unverified", f"{name}: was removed from mesh {mesh}; {fix}")
 
 
 def access_home(home: Home, mesh: str) -> Home:

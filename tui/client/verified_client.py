@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import enum
 import logging
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -12,7 +11,7 @@ from agent.process.home import Home, RunEntry
 from discovery.errors import QuarterdeckError, Refused
 from discovery.links import Link
 from tui.client.client import Client, PrintLine
-from tui.client.stored_access import needs_exchange
+from tui.client.stored_access import Origin, needs_exchange
 from tui.client.ticket_signer import TicketSigner
 
 if TYPE_CHECKING:
@@ -20,23 +19,6 @@ if TYPE_CHECKING:
     from tui.client.access_sync import AccessSync
 
 logger = logging.getLogger(__name__)
-
-
-class Origin(enum.Enum):
-    """The source of an agent's address and key, which determines how the agent is verified."""
-
-    STORED = enum.auto()
-    """This machine's known hosts, pinned keys or running agents. Other known hosts can overrule it."""
-    NAMED = enum.auto()
-    """The user's explicit choice, which only a stored removal overrules."""
-    REPORTED = enum.auto()
-    """The directory or mDNS. The agent needs an admission, or a known host that lists it."""
-
-
-class NodeRemoved(Refused):
-    def __init__(self, name: str, mesh: str) -> None:
-        fix = "use another host, or admit this one again with `qd deploy` or an invitation"
-        super().__init__("unverified", f"{name}: was removed from mesh {mesh}; {fix}")
 
 
 class VerifiedClient(Client):
@@ -53,7 +35,7 @@ class VerifiedClient(Client):
         self._home = home
         self._operator_key = operator_key
         self.origin = origin
-        self.tickets = TicketSigner(self, home, operator_key)
+        self.add_ticket = TicketSigner(self, home, operator_key).add_to
         self._sync: AccessSync | None = None
 
     def access_sync(self) -> AccessSync:
@@ -82,3 +64,9 @@ class VerifiedClient(Client):
             # A read must not fail because of this. `verify_agent` repeats the exchange, and reports its error.
             logger.debug("agent %s: exchanging the access records failed: %s", self.name, error)
         return True
+
+
+def access_sync_of(client: Client) -> AccessSync | None:
+    """Returns the owner of this machine's access set, or None if the client has no configuration folder."""
+    direct = client.for_mesh(client.mesh)
+    return direct.access_sync() if isinstance(direct, VerifiedClient) else None

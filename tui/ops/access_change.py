@@ -19,6 +19,7 @@ from discovery.errors import LocalError, QuarterdeckError, Refused, Unreachable
 from discovery.versions import other_version, runs_this_version
 from tui.client.access_sync import AccessSync, exchange, fetch_access, has_access_set
 from tui.client.client import Client
+from tui.client.verified_client import access_sync_of
 from tui.keys.known_hosts import KnownHost
 from tui.keys.signers import Fields, Signer
 from tui.ops.op_result import SUCCESS_RESULTS, OpResult
@@ -65,7 +66,7 @@ async def send_access_op(
     sender = OpSender(client, signer)
     result = await sender.act(verb, client.id, fields, timeout_s)
     logger.debug("%s: %s (%s)", verb, result["result"], result["code"])
-    sync = client.access_sync()
+    sync = access_sync_of(client)
     # Without the agent's older records, a stored revocation would make this machine refuse them after the upgrade.
     if result["result"] in SUCCESS_RESULTS and sender.last_op and sync and has_access_set(client):
         try:
@@ -117,7 +118,7 @@ async def spread(client: Client, revoked: Collection[str] = (), *, is_own_key: b
     them, so that a refused login is the proof.
     """
     client = client.for_mesh(client.mesh)
-    sync = client.access_sync()
+    sync = access_sync_of(client)
     result = Spread()
     reached: set[str] = set()
     access = sync.access if sync else None

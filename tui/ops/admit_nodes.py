@@ -21,6 +21,7 @@ from discovery.wording import some_names
 from tui.client.access_sync import AccessSync, has_access_set
 from tui.client.all_nodes import list_all_nodes
 from tui.client.client import Client
+from tui.client.verified_client import access_sync_of
 from tui.keys.known_hosts import KnownHost
 from tui.ops.access_change import require_done, send_access_op
 from tui.ops.scope import Scope, print_notice
@@ -90,7 +91,7 @@ async def admit_inherited(scope: Scope, client: Client, besides: Collection[str]
     if not inherited:
         return
     access = await verified_access(client)
-    sync = client.access_sync()
+    sync = access_sync_of(client)
     others = sync.known_hosts()[:WITNESSES_MAX] if sync else []
     answers = await asyncio.gather(*(_members_at(sync, host) for host in others if sync))
     views = {host.id: members for host, members in zip(others, answers, strict=True) if members is not None}

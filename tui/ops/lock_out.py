@@ -31,7 +31,8 @@ from tui.client.all_nodes import list_all_nodes
 from tui.client.any_host import attach_any
 from tui.client.client import Client
 from tui.client.mesh_dialer import MeshDialer
-from tui.client.verified_client import Origin
+from tui.client.stored_access import Origin
+from tui.client.verified_client import access_sync_of
 from tui.exit_codes import TIMED_OUT, Fail
 from tui.keys.known_hosts import KnownHost, KnownHosts
 from tui.keys.signers import KeySigner, choose_signer
@@ -83,7 +84,7 @@ class LockOutSession:
 
     @staticmethod
     def _sync(client: Client) -> AccessSync:
-        sync = client.for_mesh(client.mesh).access_sync()
+        sync = access_sync_of(client)
         if sync is None:
             raise Refused("role", "--stolen needs a key with the role admin in the mesh")
         return sync

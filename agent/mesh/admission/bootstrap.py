@@ -24,9 +24,8 @@ from agent.core.settings.option_parsers import host_port
 from agent.mesh.admission.access_file import AccessFile
 from agent.mesh.admission.access_handover import handed_over
 from agent.mesh.admission.genesis_file import load_genesis, require_genesis
-from agent.mesh.admission.invitations import key_checksum
 from agent.mesh.admission.key_replacement import CLIENT_KEY_COMMENT, replace_client_key
-from agent.mesh.admission.keyring import KeyFile, unpack_ring
+from agent.mesh.admission.keyring import KeyFile, key_checksum, unpack_ring
 from agent.process.event_log import wall_ms
 from agent.process.home import (
     Home,

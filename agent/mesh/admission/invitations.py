@@ -7,7 +7,6 @@ Expiry depends only on this node's clock.
 
 from __future__ import annotations
 
-import hashlib
 import logging
 import time
 from collections import Counter, deque
@@ -54,11 +53,6 @@ logger = logging.getLogger(__name__)
 OPEN_MAX = 64
 REFUSAL_EVENTS_PER_MINUTE = 10
 OLD_QD = "this qd is too old to add a host to the mesh; install the version that the hosts run"
-
-
-def key_checksum(raw: bytes) -> bytes:
-    """Returns an 8-byte hash with which secret keys can be compared without revealing them."""
-    return hashlib.sha256(b"quarterdeck/key-mark/1\0" + raw).digest()[:8]
 
 
 class Invitations:

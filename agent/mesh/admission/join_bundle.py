@@ -11,9 +11,8 @@ from agent.context.node_context import NodeContext
 from agent.core.api.admission import JoinBundle, MeshPreview
 from agent.core.api.greet import SEEDS_MAX
 from agent.mesh.admission.bootstrap import make_join_bundle
-from agent.mesh.admission.invitations import key_checksum
 from agent.mesh.admission.key_rotation import KeyRotation
-from agent.mesh.admission.keyring import Ring
+from agent.mesh.admission.keyring import Ring, key_checksum
 from agent.process.event_log import wall_ms
 from agent.process.home import read_secret
 from agent.process.system.addresses import is_loopback

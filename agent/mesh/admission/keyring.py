@@ -97,6 +97,11 @@ class Ring(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
         return Keyring(self.secrets())
 
 
+def key_checksum(raw: bytes) -> bytes:
+    """Returns an 8-byte hash with which secret keys can be compared without revealing them."""
+    return hashlib.sha256(b"quarterdeck/key-mark/1\0" + raw).digest()[:8]
+
+
 def start_rotation(ring: Ring, new_key: bytes, retire_ms: int) -> Ring:
     """Returns the key ring for the first step of a rotation, in which `new_key` is distributed but not yet used.
 

@@ -386,9 +386,6 @@ class Answering:
     async def verify_agent(self, warn: object) -> None:
         pass
 
-    def access_sync(self) -> None:
-        return None
-
     audit = Client.audit
     fetch = Client.fetch
     _request_list = Client._request_list

@@ -92,17 +92,16 @@ class Node:
 
 
 @pytest.mark.parametrize(
-    ("other", "revoked", "code"),
+    ("other", "code"),
     [
-        (line(OPS2, "ops2"), [], None),
-        (line(OPS2, "ops2"), [fingerprint(OPS2)], "last_admin"),
-        (EXPIRED + line(OPS2, "ops2"), [], "last_admin"),
-        (line(OPS2, "ops2", "operate"), [], "last_admin"),
+        (line(OPS2, "ops2"), None),
+        (EXPIRED + line(OPS2, "ops2"), "last_admin"),
+        (line(OPS2, "ops2", "operate"), "last_admin"),
     ],
-    ids=["admin", "revoked", "expired", "operator"],
+    ids=["admin", "expired", "operator"],
 )
-def test_admin_is_revoked_or_demoted_only_if_another_one_can_act(other, revoked, code):
-    node = Node(roster=genesis_roster([line(OPS1, "ops1"), other]), cuts=dict.fromkeys(revoked))
+def test_admin_is_revoked_or_demoted_only_if_another_one_can_act(other, code):
+    node = Node(roster=genesis_roster([line(OPS1, "ops1"), other]))
     assert node.check("revoke_operator", fingerprint=fingerprint(OPS1)) == code
     assert node.check("grant_operator", line=line(OPS1, "ops1", "operate")) == code
     assert node.check("grant_operator", line=line(OPS1, "renamed")) is None

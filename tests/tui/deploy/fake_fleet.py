@@ -156,8 +156,8 @@ class FakeClient(contextlib.AbstractAsyncContextManager["FakeClient"]):
     async def __aexit__(self, *_: object) -> None:
         await self.close()
 
-    def access_sync(self) -> None:
-        """No other host is asked. tests/fleet tests the comparison."""
+    def for_mesh(self, mesh: str):
+        return self
 
     async def verify_agent(self, warn: object) -> AccessSet:
         """Exchanges records with the agent, and returns the operator's set."""

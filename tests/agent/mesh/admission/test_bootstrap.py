@@ -17,11 +17,11 @@ from agent.mesh.admission.bootstrap import (
     make_join_bundle,
     read_seeds,
 )
-from agent.mesh.admission.invitations import key_checksum
 from agent.mesh.admission.keyring import (
     KeyFile,
     StoredRing,
     advance_keys,
+    key_checksum,
     pack_ring,
     start_rotation,
     switch_ring,
