@@ -21,9 +21,10 @@ def test_each_view_is_opened() -> None:
 
 def test_each_verb_has_a_command() -> None:
     covered = {verb for action in ACTIONS if action.command for verb in (action.verb, *action.also_sends)}
-    # `qd deploy`, `qd undeploy` and the holder of a token sign these, outside the table's commands.
-    membership_verbs = {"admit", "remove", "join", "claim_name"}
-    assert set(VERBS) - covered - membership_verbs == TESTED_BY_POWER_CUT
+    # `qd deploy` and the holder of a token sign these, outside the table's commands.
+    membership_verbs = {"admit", "join", "claim_name"}
+    other_version_verbs = {"lock_out", "finish_lock_out"}
+    assert set(VERBS) - covered - membership_verbs - other_version_verbs == TESTED_BY_POWER_CUT
 
 
 def test_each_console_key_with_a_verb_is_pressed() -> None:

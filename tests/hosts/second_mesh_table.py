@@ -164,7 +164,7 @@ TILL_PID = host_output("pgrep -fx 'sleep 3600'")
 TILL_IS_STOPPED = on_host("! pgrep -fx 'sleep 3600'")
 NGINX_RUNS = on_host("systemctl is-active nginx")
 CHANGE_UNCONFIRMED = as_operator("qd run shop-2 --confirm 10m --undo true -- touch /srv/risky")
-MESH_KEY = host_output(f"cksum /{CONFIG}/meshes/shop/*")
+MESH_KEY = host_output(f"cksum /{CONFIG}/meshes/shop/mesh.key")
 NEW_GUEST = "rm -f guest && ssh-keygen -q -t ed25519 -N '' -C guest -f guest"
 GRANT_GUEST = "qd operators grant guest.pub --role observe --mesh shop"
 NGINX = "daemons node=shop-2 name:nginx"
@@ -306,8 +306,8 @@ ACTIONS = (
     Action("invite", "qd invite --mesh shop"),
     Action("rotate_key", "qd rotate-key --retire 1s --mesh shop", changes=MESH_KEY),
     Action(
-        "lock_out", "qd operators revoke {guest} --stolen --mesh shop", changes=MESH_KEY,
-        prepare=as_operator(f"{NEW_GUEST} && {GRANT_GUEST}"), also_sends=("finish_lock_out",),
+        "remove", "qd operators revoke {guest} --stolen --mesh shop", changes=MESH_KEY, variant="stolen",
+        prepare=as_operator(f"{NEW_GUEST} && {GRANT_GUEST}"), also_sends=("revoke_operator", "rotate_key"),
     ),
     Action("maintenance_enter", "qd maintenance enter shop-2", TILL_IS_STOPPED, "op_maintenance_enter"),
     Action("maintenance_exit", "qd maintenance exit shop-2", TILL_RUNS, "op_maintenance_exit"),
