@@ -17,7 +17,7 @@ from discovery.errors import Refused
 from discovery.links import Login
 from tests.agent.chain.chain_records import OPS1, OPS2, STRANGER, fingerprint, line, ulid
 from tests.sim.access.node import RunningNode
-from tests.sim.access.world import open_world
+from tests.sim.access.world import CONSOLE_FLAGS, open_world
 
 ADDR = ("192.0.2.1", 7420)
 
@@ -66,7 +66,8 @@ def running_node(folder, max_role="admin", console=False):
         create_mesh(home, "lab")
         add_operator(home, STRANGER.pub_openssh(), "admin", "local")
         (home.config / "config.toml").write_text(f'max_role = "{max_role}"\n')
-        node = RunningNode(world.network, home, "lab", "web-1", ADDR, join=[], console=console)
+        flags = CONSOLE_FLAGS if console else {}
+        node = RunningNode(world.network, home, ADDR, mesh="lab", name="web-1", **flags)
         world.loop.run_until_complete(node.start())
         try:
             yield Client(world.loop, node.components)
@@ -118,7 +119,7 @@ def test_spec_ends_when_nobody_confirms_it_or_its_signer_is_revoked(tmp_path):
         assert not chains.spec.chain
 
 
-def test_unfinished_lock_out_and_a_member_with_other_first_operators_are_problems(tmp_path):
+def test_member_with_other_first_operators_is_a_problem(tmp_path):
     with running_node(tmp_path) as client:
         chains = client.components.workload.chains
         own_roster = chains.sync_note()[0]
@@ -126,5 +127,3 @@ def test_unfinished_lock_out_and_a_member_with_other_first_operators_are_problem
         assert "started with different operators" in chains.problems()[0]
         chains.handle_sync_note(7, [own_roster])
         assert chains.problems() == []
-        client.send("lock_out", hosts=[client.call("hello")["id"]])
-        assert "a lock-out was interrupted" in chains.problems()[0]

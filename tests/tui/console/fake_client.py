@@ -20,7 +20,7 @@ from tui.client.client import Client
 class FakeClient:
     """Serves the frames that a test puts into it. `lose()` ends the stream as if the agent was lost."""
 
-    link = entry = None
+    link = entry = add_ticket = None
     through = own_id = read_only_reason = ""
 
     def __init__(self, *frames: dict[str, Any]) -> None:

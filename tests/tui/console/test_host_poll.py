@@ -119,7 +119,7 @@ async def test_page_of_a_host_that_is_gone_comes_from_a_copy_in_its_mesh():
     ctx.client.doc = Refused("gone", "left")
     ctx.client.last = AsyncMock(return_value={"told_by": "nas"})
     await refresh(poll, state="dead")
-    ctx.client.last.assert_awaited_once_with("web-1", "lab")
+    ctx.client.last.assert_awaited_once_with("web-1", "lab", whole_report=True)
     assert poll.report.page == {"told_by": "nas"}
 
 
