@@ -29,7 +29,6 @@ from agent.core.lists.checks import (
     StateChange,
 )
 from agent.core.lists.listing import Query
-from agent.core.ops.probe_result import PING_NEEDS_GRANT
 
 RECENT_RECOVERY_S = 30.0
 """Time for which a recovered check stays in the brief listing, which otherwise omits healthy checks."""
@@ -232,8 +231,6 @@ def _is_monitoring_lost(status: CheckStatus, away: list[Host]) -> bool:
         return False
     if status.target is None and not status.history.state:
         return False  # A heartbeat without a first run is down once its grace time has passed.
-    if {timed.result.detail for timed in status.results} == {PING_NEEDS_GRANT}:
-        return False  # Each of these hosts has the monitoring gap `ping`, and knows whether it could ping before.
     # Workstations, and servers in planned maintenance, are expected to be offline.
     is_expected = bool(away) and all(host.planned or not host.is_server for host in away)
     return not is_expected

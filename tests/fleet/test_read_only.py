@@ -174,7 +174,7 @@ def test_every_op_is_refused_or_is_classified_as_harmless(fleet: Fleet) -> None:
     (nas,) = fleet.boot("nas", flags=("--read-only",))
     ending = ["update", "kill"]
     codes = {}
-    for verb in [*(verb for verb in VERBS if verb not in ending), *ending]:
+    for verb in [*(verb for verb in OPS if verb not in ending), *ending]:
         if verb == "kill":
             wait_until(lambda: len(nas.of("node.ready")) == 2, "the update has finished")
         codes[verb] = refusal_code(nas, verb, OPS[verb].fields or {})

@@ -67,16 +67,15 @@ def expect_gaps(operator: Operator, notes: set[str], lost: tuple[str, ...] = ())
     eventually(check, WAIT_S)
 
 
-def test_converted_host_has_gaps_that_are_not_lost(operator: Operator, host: NspawnHost) -> None:
+def test_converted_host_loses_only_the_check_that_nobody_runs(operator: Operator, host: NspawnHost) -> None:
     output = operator.output("qd deploy root@nas --read-only --yes 2>&1")
     assert "1 docker container" in output
     assert f"disk {DISK}" in output
     assert "ping check laptop (run by no other host" in output
-    gaps = {*PERMANENT, DISK, "docker", "podman", "ping", "laptop", "private folders"}
-    expect_gaps(operator, gaps)
+    gaps = {*PERMANENT, DISK, "docker", "podman", "ping", "private folders"}
+    expect_gaps(operator, gaps, lost=("laptop",))
     host.output(RESTART)
-    expect_gaps(operator, gaps)
-    assert "all healthy" in operator.output("qd status")
+    expect_gaps(operator, gaps, lost=("laptop",))
 
 
 def test_grants_close_the_gaps(operator: Operator, host: NspawnHost) -> None:

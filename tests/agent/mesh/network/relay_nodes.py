@@ -33,6 +33,7 @@ class Gossip:
     def __init__(self) -> None:
         self.swim = self
         self.slowness = 1.0
+        self.removed: set[int] = set()
         self.members: dict[int, Member] = {}
         self.counters: Counter[str] = Counter()
         self.link_messages: Topic[[object]] = Topic()
@@ -49,6 +50,9 @@ class Gossip:
 
     def send_hello(self, node: int, now: float) -> None:
         self.heard.append(("greeted", node))
+
+    def admits(self, node: int) -> bool:
+        return node not in self.removed
 
     def flush(self) -> None: ...
 

@@ -234,8 +234,7 @@ def test_link_that_opens_after_a_lock_out_is_closed(is_relayed: bool) -> None:
                 w.part(("alpha-node", "alpha-far"))
 
             def lock_out_during_login(*login):
-                caller.gossip.members.pop(target.member.id, None)
-                caller.mesh_keys = [b"new"]
+                caller.gossip.removed.add(target.member.id)
                 return target.authorise(*login)
 
             target.listener.authorise = lock_out_during_login
