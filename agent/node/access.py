@@ -41,7 +41,7 @@ def make_access(
     imports = AccessImport(context, access, chains.store, network.federation.inventory)
     imports.run()
     access.apply(own_records(context, access.access))
-    gate = MemberGate(access, gossip.pool, network.router, fanout, network.access_sync.ask)
+    gate = MemberGate(access, gossip.pool, network.router, fanout, network.access_sync.ask, imports.recognise)
 
     def has_signed(fingerprint: str) -> bool:
         return chains.admin.last_position(fingerprint) is not None

@@ -22,15 +22,19 @@ from agent.core.ops.op_args import Forget
 from agent.mesh.admission.node_access import NodeAccess
 from agent.mesh.inventory.inventory import Inventory
 from agent.mesh.inventory.inventory_entry import replaced_nodes
+from agent.migrations.missing_inventory import NO_INVENTORY_FACT
 from discovery.bounded_dict import BoundedDict
 from discovery.error_log import log_and_ignore
 from discovery.errors import Refused
 from discovery.identity import id_text, node_id
+from discovery.member import Record
 
 logger = logging.getLogger(__name__)
 
 IMPORTED_FACT = "access imported"
 """Journal key of the start time of the last process whose access set was complete. Earlier releases don't update it."""
+UNNAMED_FACT = "unnamed members"
+"""Journal key of the public keys of former members that had no inventory entry, so that their names are unknown."""
 PENDING_MAX = 256
 ACCESS_VERBS = frozenset(name for name, verb in VERBS.items() if verb.changes_access)
 
@@ -45,10 +49,13 @@ class AccessImport:
         self._store = store
         self._pending = BoundedDict[Position, AccessRecord](PENDING_MAX)
         """Refused records. Feeds arrive in any order, so the grant of their signer may still come."""
+        self._unnamed: set[str] = set(context.journal.get(UNNAMED_FACT, [], list[str]))
 
     def run(self) -> None:
         """Imports the stored data if the previous process was of an earlier release, or if the access file is lost."""
         context = self._context
+        if context.journal.get(NO_INVENTORY_FACT):
+            self._note_unnamed_members()
         previous_start_ms = context.journal.previous_start_ms
         is_complete = context.journal.get(IMPORTED_FACT) == previous_start_ms and not self._access.is_new
         if not previous_start_ms or is_complete:
@@ -64,6 +71,20 @@ class AccessImport:
             if entry.id not in replaced
         ]
         self._access.inherit([*self._killed_nodes(ops), *members])
+
+    def _note_unnamed_members(self) -> None:
+        store = self._store
+        self._unnamed = {feed.writer.hex() for chain in store.chains() for feed in store.feeds(chain)}
+        with log_and_ignore(logger, "noting the unnamed members", Refused):
+            self._context.journal.set(UNNAMED_FACT, sorted(self._unnamed))
+            self._context.journal.set(NO_INVENTORY_FACT, None)
+
+    def recognise(self, record: Record) -> None:
+        """Inherits a former member of which only the key is known, now that it shows its name and the mesh key."""
+        if record.pub.hex() in self._unnamed and not self._access.is_member(record.id):
+            self._unnamed.remove(record.pub.hex())
+            # The time 0 keeps a node out that a lock-out has left out since.
+            self._access.inherit([InheritedMember(record.pub, record.name, 0)])
 
     def mark_done(self) -> None:
         """Notes that the next start needs no import. Call it once the imported set is on disk."""

@@ -200,25 +200,29 @@ def test_file_that_cannot_be_replaced_is_a_failure_until_it_is_repaired(tmp_path
         wait_for_roles(mesh, "web-2", REPAIRED["from-desk"]["web-2"])
 
 
-def test_invitations_work_during_an_upgrade_and_copy_no_key(tmp_path: Path, previous: Path) -> None:
+def test_invitation_during_an_upgrade_needs_this_version_and_copies_no_key(
+    tmp_path: Path, previous: Path
+) -> None:
     with open_deployed("0.7.0", tmp_path, "from-first-host") as mesh, ExitStack() as stack:
+        mesh.homes["new"] = tmp_path / "new"
+        mesh.fleets["new"] = stack.enter_context(Fleet(mesh.homes["new"]))
 
-        def join(name: str, token: str, joining_code: Path | None) -> None:
-            mesh.homes[name] = tmp_path / name
-            mesh.fleets[name] = stack.enter_context(Fleet(mesh.homes[name]))
-            done = mesh.qd(name, "join", token, code=joining_code)
-            assert done.returncode == 0, done.stderr
-            assert COPIED_KEY not in mesh.operators_file(name).read_text()
+        mesh.start("web-1", "web-2", code=previous)
+        old_token = mesh.qd("new", "join", invitation(mesh, "web-1", "web-1", previous))
+        old_inviter = mesh.qd("web-1", "invite", "--via", mesh.address("web-1"))
+        for refused in (old_token, old_inviter):
+            assert refused.returncode != 0 and "old_build" in refused.stderr, refused.stderr
 
-        mesh.start("web-1", code=previous)
-        join("old-token", invitation(mesh, "web-1", "web-1", previous), None)
-        join("old-inviter", invitation(mesh, "web-1", "web-1"), None)
         mesh.start("web-1")
-        join("old-joiner", invitation(mesh, "web-1", "web-1"), previous)
+        token = invitation(mesh, "web-1", "web-1")
+        assert mesh.qd("new", "join", token, code=previous).returncode != 0
+        assert not (mesh.homes["new"] / "config" / "meshes" / MESH / "mesh.key").exists()
+        joined = mesh.qd("new", "join", token)
+        assert joined.returncode == 0, joined.stderr
+        assert COPIED_KEY not in mesh.operators_file("new").read_text()
 
-        mesh.start("old-token")
-        mesh.start("old-joiner", code=previous)
-        for host in ("old-token", "old-joiner"):
-            done = mesh.qd("web-1", "cordon", host, "--yes")
-            assert done.returncode == 0, done.stderr
-        assert roles(mesh, "old-token") == {"root@web-1": "admin"}
+        mesh.start("web-2")
+        mesh.start("new")
+        done = mesh.qd("web-1", "cordon", "new", "--yes")
+        assert done.returncode == 0, done.stderr
+        assert roles(mesh, "new") == {"root@web-1": "admin"}

@@ -27,10 +27,19 @@ CALL_TIMEOUT_S = 3.0
 
 
 class MemberGate:
-    """The membership filter of the mesh's gossip pool. `ask(member)` requests a member's access records."""
+    """The membership filter of the mesh's gossip pool.
+
+    `ask(member)` requests a member's access records. `recognise(record)` may inherit a node from before an upgrade.
+    """
 
     def __init__(
-        self, access: NodeAccess, pool: GossipPool, router: Router, fanout: Fanout, ask: Callable[[int], None]
+        self,
+        access: NodeAccess,
+        pool: GossipPool,
+        router: Router,
+        fanout: Fanout,
+        ask: Callable[[int], None],
+        recognise: Callable[[Record], None],
     ) -> None:
         self._access = access
         self._pool = pool
@@ -38,6 +47,7 @@ class MemberGate:
         self._router = router
         self._fanout = fanout
         self._ask = ask
+        self._recognise = recognise
         self._refused = BoundedDict[int, Record](WAITING_MAX)
         """The records that were refused, so that their nodes can be called once they are admitted."""
         self._callers = BoundedDict[int, tuple[UnsignedNode, float]](WAITING_MAX)
@@ -51,6 +61,7 @@ class MemberGate:
         return self._access.is_member(node) and self._access.is_member(self._swim.local.id)
 
     def admits_record(self, record: Record, sender: int | None, addr: Addr | None) -> bool:
+        self._recognise(record)
         if self._is_admitted(record):
             return True
         if self._access.is_removed(record.id):
