@@ -7,6 +7,7 @@ exists.
 from __future__ import annotations
 
 import json
+import shutil
 import subprocess
 import sys
 import tarfile
@@ -221,7 +222,16 @@ def answers(opened: OpenedHome, tmp_path_factory: pytest.TempPathFactory) -> dic
             found["alerts"] = shape(answer(opened.fleet.qd("alerts", "--json").stdout))
     validation = opened.fleet.qd("apply", "--check", str(folder / "spec.toml"), "--json")
     found["apply --check"] = shape(answer(validation.stdout))
+    found["admit"] = shape(waiting_nodes(opened, folder / "waiting"))
     return found
+
+
+def waiting_nodes(opened: OpenedHome, home: Path) -> Any:
+    """Returns the rows of `qd admit` after a node that has only a copy of the mesh's folder has called."""
+    shutil.copytree(opened.fleet.home / "config/meshes", home / "config/meshes")
+    with Fleet(home) as other:
+        other.agent("n2", "--join", opened.fleet.addr(opened.node), mesh="lab").start()
+        return wait_until(lambda: opened.fleet.qd_json("admit"), "a node waits")
 
 
 @ALL_BUT_NEWEST_ARE_SLOW
