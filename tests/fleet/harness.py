@@ -22,8 +22,11 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
+from agent.chain.admin.access_record import signed_record
+from agent.mesh.admission.access_file import AccessFile
 from agent.mesh.admission.bootstrap import create_mesh
-from agent.process.home import Home, RunEntry
+from agent.process.event_log import wall_ms
+from agent.process.home import Home, RunEntry, read_identity
 from discovery.errors import Unreachable
 from tests.fleet import loop_writes, preloaded
 from tests.fleet.fork_server import ForkedProcess
@@ -251,6 +254,13 @@ class Fleet:
             argv += ["--join", self.addr(join)]
         self.agents[name] = Agent(self, name, mesh, kind, argv, dict(self.env))
         return self.agents[name]
+
+    def admit(self, pub: bytes, name: str, mesh: str = "alpha") -> None:
+        """Admits a node key with this home's operator key. The home's agents find the record when the node calls."""
+        home = Home.open(self.home)
+        fields = {"nodes": [{"pub": pub, "name": name, "secrets": True}]}
+        record = signed_record(read_identity(home.operator_key_file, "key"), "admit", mesh, fields, wall_ms())
+        assert AccessFile(home, mesh).add([record]).added
 
     def boot(
         self, *names: str, flags: tuple[str, ...] = (), mesh: str = "alpha", kind: str = "compute"

@@ -1,4 +1,4 @@
-"""Tests that a machine is trusted over SSH only while it has a valid mesh key, whichever side dials."""
+"""Tests that a machine is trusted over SSH only if it is a member, whichever side dials."""
 
 from __future__ import annotations
 
@@ -11,14 +11,15 @@ import time
 
 import pytest
 
-from agent.core.api.gossip import GOSSIP, KEYRING, KNOCK, KnockRequest
-from agent.mesh.network.ssh_join import derive_login_key, dial_with_mesh_keys
+from agent.core.api.access import ACCESS, AccessRequest, AccessResponse
+from agent.core.api.gossip import KEYRING, KNOCK, KnockRequest
+from agent.mesh.network.ssh_join import dial_with_mesh_keys
 from agent.process.home import Home, read_identity, read_secret
 from discovery import wire
 from discovery.errors import QuarterdeckError
 from discovery.identity import Identity, id_text, node_id, openssh_pub, verify
 from discovery.lifecycle import State
-from discovery.links import Listener, Login, SocketStream, dial, splice
+from discovery.links import Listener, Login, SocketStream, splice
 from discovery.member import Record, addr_text
 from discovery.swim import Swim, SwimConfig
 from discovery.udp_mux import bind_pair
@@ -54,10 +55,6 @@ class Impostor:
         local = self._swim.local
         body = wire.join([wire.encode(wire.Hello(0, local.signed))])
         return KnockRequest(node=local.id.to_bytes(8, "big"), body=body)
-
-    def leave_message(self):
-        self._swim.leave(time.monotonic())
-        return {"body": self._swim.encode_goodbye()}
 
     def authorise(self, key_line, username, peer):
         self.logins.append(username.partition(":")[0])
@@ -138,52 +135,22 @@ def test_server_with_only_a_members_node_key_receives_nothing(fleet):
     asyncio.run(run())
 
 
-def test_join_link_that_outlives_its_mesh_key_introduces_no_node(fleet):
+def test_mesh_key_alone_introduces_no_node_over_ssh_and_reads_no_records(fleet):
     (agent,) = fleet.boot("a")
-    key = derive_login_key(read_secret(Home.open(fleet.home).mesh_key_file("alpha"), "key"), "alpha")
+    mesh_keys = [read_secret(Home.open(fleet.home).mesh_key_file("alpha"), "key")]
     addr = fleet.entry(agent).host_port
 
     async def run():
         async with impostor_at(0, Identity.generate()) as impostor:
-            link = await dial(addr, identity=key, username="knock", expect_pub=None, timeout_s=DEFAULT_WAIT_S)
-            rotation = await asyncio.to_thread(fleet.qd, "rotate-key", "--retire", "1s", "--yes")
-            assert rotation.returncode == 0, rotation.stderr
-            await async_wait_until(lambda: agent.of("keys.rotated", stage="retired"))
-            with pytest.raises(QuarterdeckError, match="mesh key"):
-                await link.call(KNOCK, impostor.join_request(), DEFAULT_WAIT_S)
+            link = await dial_with_mesh_keys(addr, "alpha", mesh_keys, DEFAULT_WAIT_S)
+            assert await link.call(KNOCK, impostor.join_request(), DEFAULT_WAIT_S) == {"body": b""}
+            assert await link.call(ACCESS, AccessRequest([]), DEFAULT_WAIT_S) == AccessResponse([], [])
+            with pytest.raises(QuarterdeckError, match="may not call"):
+                await link.call(KEYRING, {"note": None, "ring": None}, DEFAULT_WAIT_S)
             await link.close()
 
     asyncio.run(run())
     assert not agent.of("node.joined")
-
-
-def test_departed_node_gets_no_key_ring_and_loses_its_link_when_the_key_expires(fleet):
-    (agent,) = fleet.boot("a")
-    mesh_keys = [read_secret(Home.open(fleet.home).mesh_key_file("alpha"), "key")]
-    addr = fleet.entry(agent).host_port
-    key = Identity.generate()
-
-    async def run():
-        async with impostor_at(0, key) as node:
-            knock = await dial_with_mesh_keys(addr, "alpha", mesh_keys, DEFAULT_WAIT_S)
-            await knock.call(KNOCK, node.join_request(), DEFAULT_WAIT_S)
-            await knock.close()
-            link = await dial(
-                addr,
-                identity=key,
-                username="member",
-                expect_pub=None,
-                mesh_keys=mesh_keys,
-                timeout_s=DEFAULT_WAIT_S,
-            )
-            await link.call(GOSSIP, node.leave_message(), DEFAULT_WAIT_S)
-            await async_wait_until(lambda: agent.of("node.evicted"))
-            with pytest.raises(QuarterdeckError, match="not a member"):
-                await link.call(KEYRING, {"note": None, "ring": None}, DEFAULT_WAIT_S)
-            await asyncio.to_thread(fleet.qd, "rotate-key", "--retire", "1s", "--yes")
-            await asyncio.wait_for(link.wait_closed(), DEFAULT_WAIT_S)
-
-    asyncio.run(run())
 
 
 def known_host(mesh, key, addr):

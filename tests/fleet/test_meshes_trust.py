@@ -12,7 +12,7 @@ import pytest
 
 from agent.chain.journal.journal import Journal
 from agent.mesh.federation.federation import EPOCH_KEY
-from agent.process.home import read_identity
+from agent.process.home import Home, make_identity, read_identity
 from tests.fleet.harness import Agent, Fleet
 from tests.nats_server import NatsServer
 from tests.waiting import wait_until
@@ -121,6 +121,8 @@ def test_mesh_that_lists_nobody_shows_counts_until_it_lists_us(ours: Fleet, thei
 @pytest.mark.parametrize("server", ["pool"], indirect=True)
 def test_mesh_published_from_another_home_is_shown_by_its_node_in_ours(ours: Fleet, theirs: Fleet) -> None:
     """As on an operator's machine: its meshes are published by hosts that know nothing of each other."""
+    key_file = Home.open(theirs.home).node_dir("beta", "far") / "identity_ed25519"
+    ours.admit(make_identity(key_file, "far").pub, "far", "beta")
     shutil.copytree(ours.home / "config" / "meshes" / "beta", theirs.home / "config" / "meshes" / "beta")
     bee = ours.agents["bee"]
     known = ("--join", ours.addr(bee), "--backbone", ours.addr(ours.agents["gate"]))

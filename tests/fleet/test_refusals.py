@@ -174,6 +174,7 @@ def test_terminal_sequences_in_member_fields_are_removed(fleet: Fleet) -> None:
 
     async def hostile_member() -> None:
         key = Identity.generate()
+        fleet.admit(key.pub, "hostile")
         sealing = Keyring([read_secret(Home.open(fleet.home).mesh_key_file("alpha"), "key")])
         udp, tcp = bind_pair("127.0.0.1", 0)
         record = Record(
