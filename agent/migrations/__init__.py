@@ -15,15 +15,15 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Protocol
 
-from agent.migrations import missing_inventory, peer_addresses, pinned_hosts, records
+from agent.migrations import journal_facts, pinned_hosts, records
 from agent.migrations.rewrite import MALFORMED
 from discovery.error_log import log_and_continue, log_and_ignore
 
 logger = logging.getLogger(__name__)
 
 FOLDER_STEPS: tuple[Callable[[Path], None], ...] = (
-    missing_inventory.mark,
-    peer_addresses.add_times,
+    journal_facts.mark_missing_inventory,
+    journal_facts.add_times,
     pinned_hosts.add_known_hosts,
 )
 """Each step converts its own files in one atomic write, and does nothing in a folder without them."""

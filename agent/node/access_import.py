@@ -22,7 +22,7 @@ from agent.core.ops.op_args import Forget
 from agent.mesh.admission.node_access import NodeAccess
 from agent.mesh.inventory.inventory import Inventory
 from agent.mesh.inventory.inventory_entry import replaced_nodes
-from agent.migrations.missing_inventory import NO_INVENTORY_FACT
+from agent.migrations.journal_facts import NO_INVENTORY_FACT
 from discovery.bounded_dict import BoundedDict
 from discovery.error_log import log_and_ignore
 from discovery.errors import Refused

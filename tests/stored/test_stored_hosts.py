@@ -6,6 +6,7 @@ out as stolen. The agents run in network namespaces, because their homes have th
 
 from __future__ import annotations
 
+import copy
 import json
 import shutil
 import tarfile
@@ -96,7 +97,13 @@ def test_hosts_keep_their_ids_and_the_read_only_one_runs_no_command(mesh: Stored
 
 def test_stolen_key_and_host_stay_locked_out(mesh: StoredMesh) -> None:
     keys = ("fingerprint", "role", "revoked")
-    assert columns(mesh.ask("operators"), *keys) == columns(mesh.answers["operators"], *keys)
+    now = columns(mesh.ask("operators"), *keys)
+    before = columns(copy.deepcopy(mesh.answers["operators"]), *keys)
+    for (_, _, revoked), (_, _, revoked_before) in zip(now, before, strict=True):
+        # A revocation without a cutoff of its own counts from its signing, and no longer from its commit.
+        if revoked and revoked_before and revoked["upto"] != revoked_before["upto"]:
+            assert revoked["at_ms"] == revoked.pop("upto")[0] <= revoked_before.pop("upto")[0]
+    assert now == before
     via = ("--via", mesh.machines[DOCKER_HOST].seed)
     stolen_key = ("--operator-key", str(mesh.folder / STOLEN_KEY))
     for machine, words in (("laptop", stolen_key), (STOLEN_HOST, ())):
