@@ -15,6 +15,7 @@ from pathlib import Path
 from agent.core.api.greet import GREET, GreetRequest
 from agent.mesh.admission.bootstrap import create_mesh
 from agent.process.home import Home
+from agent.process.home.own_keys import public_file
 from discovery.errors import QuarterdeckError
 from tui.client.attach import attach
 from tui.demo.demo_fleet import LOOPBACK, Fleet
@@ -50,7 +51,12 @@ async def running_sites(plan: Plan) -> AsyncIterator[Sites]:
         operator = create_operator_home(Path(str(first.home.root), "operator"), fleets)
         for mesh, fleet in fleets.items():
             copy_mesh_keys(operator, fleet.home, mesh)
+            # The nodes admit themselves with the operator's key, which a real host doesn't keep.
+            key_files = (operator.operator_key_file, public_file(operator.operator_key_file))
+            copies = [Path(shutil.copy(path, fleet.home.config)) for path in key_files]
             await fleet.boot()
+            for path in copies:
+                path.unlink()
             add_known_hosts(operator, fleet)
         sites = Sites(operator, fleets)
         await _connect_backbone(sites)

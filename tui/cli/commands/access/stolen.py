@@ -345,6 +345,10 @@ async def _remove_nodes(
         hosts = await spread(await session.client(), revoked)
     hosts.lagging = {node: host for node, host in hosts.lagging.items() if node in staying}
     report["problems"] += hosts.problems
+    if hosts.silent:
+        print_notice(
+            f"{', '.join(hosts.silent)}: no response; learns of the lock-out at the first contact with a host"
+        )
     report["left_out"] = _names(plan.left_out)
     if theft.hosts:
         _print_progress(session.scope, f"locked out {', '.join(report['stolen'])}")
