@@ -191,6 +191,7 @@ def make_workload(
         chains,
         max_role=context.settings.max_role,
         check=check_op,
+        on_accepted=chains.record_key_use,
     )
 
     patches = PatchWatch(context, failed_services.is_reporter, host_services.adopted_units)

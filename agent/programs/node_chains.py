@@ -35,7 +35,8 @@ from agent.core.lists.list_spec import Row
 from agent.core.lists.listing import UnreadSource
 from agent.core.ops.message import NAMESPACE, Op, role_suffices
 from agent.core.ops.operators_file import Operators
-from agent.mesh.access.authority import Authority
+from agent.mesh.access.authority import Authority, KeyUses
+from agent.mesh.access.authorization import AuthorizedOp
 from agent.mesh.admission.access_sync import AccessSync
 from agent.mesh.federation.fanout import Fanout
 from agent.mesh.network.connections import ConnectionPool
@@ -173,6 +174,7 @@ class NodeChains:
         self._spec_backup = SpecBackup(context.journal)
         self._admin_copy = AdminCopy(self.store, context.mesh)
         self.data_loss = DataLoss(context, self.store)
+        self._key_uses = KeyUses(context.journal, context.name, id_text(context.id))
         self._restore = OperatorStateRestore(context, engine, self.store, self.admin)
         self._admin_changed: asyncio.Event = asyncio.Event()
         self._tasks = Tasks("chains", expected=(Refused,))
@@ -198,7 +200,11 @@ class NodeChains:
     def _publish(self, state: AdminState) -> None:
         spec = self.spec if self.spec_record == state.spec else None
         self._topics.admin_state_changed.publish(self.data_loss.update(state, spec))
+        self._key_uses.update(state)
         self._apply_spec(state)
+
+    def record_key_use(self, authorized: AuthorizedOp) -> None:
+        self._key_uses.record(authorized, wall_ms(), is_alone=not self._other_hosts())
 
     async def _sync_admin_copy(self) -> None:
         """Updates the second copy of the admin chain, or repairs from it, while no other host has the chain."""
@@ -207,9 +213,9 @@ class NodeChains:
             await self._admin_copy.sync()
 
     def unread(self) -> list[UnreadSource]:
-        """Returns the monitoring gaps that lost data or an unusable spec cause."""
+        """Returns the monitoring gaps that lost data, an unusable spec or the use of a revoked key cause."""
         gaps = [UnreadSource("spec", problem) for problem in self.spec_problems()]
-        return [*gaps, *self.data_loss.unread(is_alone=not self._other_hosts())]
+        return [*gaps, *self._key_uses.unread(), *self.data_loss.unread(is_alone=not self._other_hosts())]
 
     def _use_spec_backup(self) -> None:
         backup = self._spec_backup.load()

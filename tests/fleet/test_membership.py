@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import json
 import shutil
+import time
 
 import pytest
 
 from agent.chain.admin.access_record import signed_record
+from agent.mesh.access.authority import SPREAD_MS
 from agent.mesh.admission.access_file import AccessFile
 from agent.mesh.admission.keyring import KeyFile
 from agent.process.event_log import wall_ms
 from agent.process.home import read_identity
+from tests.fleet.alert_receiver import AlertReceiver
 from tests.fleet.machines import (
     MESH,
     Machine,
@@ -19,6 +22,7 @@ from tests.fleet.machines import (
     fingerprint,
     lock_out,
     members,
+    restart,
     role_at,
     wait_for_members,
     wait_for_role,
@@ -59,6 +63,39 @@ def test_host_restored_from_before_a_lock_out_rejoins_by_itself_and_refuses_the_
     wait_for_members(web_1.own, web_2.own)
     assert role_at(web_1.own, key) is role_at(web_2.own, key) is None
     wait_until(lambda: web_2.has_secret("after the theft"), "the restored host has the new secret")
+
+
+def test_command_of_a_revoked_key_on_a_restored_host_is_reported_until_acknowledged(site: Site) -> None:
+    (web_1,) = site.deploy("web-1")
+    bob = site.copy(site.desk, "bob")
+    key = site.new_key("bob")
+    site.desk.grant(key, "admin")
+    shutil.copy(key, bob.key)
+    shutil.copy(f"{key}.pub", f"{bob.key}.pub")
+    command = ("run", "--yes", "web-1", "--", "true")
+
+    def status() -> str:
+        return site.desk.qd("status").stdout
+
+    with AlertReceiver() as phone:
+        site.desk.ok("contacts", "add", "phone", phone.url, "--no-test")
+        bob.ok(*command)
+        snapshot = site.copy(web_1, "snapshot")
+        site.desk.ok("operators", "revoke", "bob", "--yes")
+        spread_s = time.monotonic() + SPREAD_MS / 1000
+        assert "no running host reports" in site.desk.qd("ack", "revoked-key").stderr
+        restore(web_1, snapshot)
+        web_1.own.start().wait("node.ready")
+        wait_until(lambda: time.monotonic() > spread_s, "the revocation is no longer new")
+        bob.ok(*command)
+
+        wait_until(lambda: "`qd forget web-1 --stolen`" in status(), status)
+        phone.wait("revoked key on web-1 was used: bob changed this host")
+        restart(web_1.own)
+        wait_until(lambda: "`qd ack revoked-key`" in status(), status)
+        assert site.desk.qd("status").returncode == 1
+        site.desk.ok("ack", "revoked-key")
+        wait_until(lambda: "revoked key" not in status(), status)
 
 
 def test_restored_host_on_which_the_thief_revoked_the_owner_gets_no_key_or_secret(site: Site) -> None:

@@ -44,11 +44,18 @@ DATA_LOSS = "data-loss"
 """Subject of the gap of a host that has lost its spec, contacts or secrets, and its name in `qd ack`."""
 DATA_LOSS_ACK = "dataloss"
 """The id under which `qd ack data-loss` is stored among the acknowledged alerts."""
+REVOKED_KEY = "revoked-key"
+"""Subject of the row of a host that has accepted commands of a key after its revocation, and its name in `qd ack`."""
 REFETCH_MS = 30_000
 """Time in which a host can restore lost data from other hosts, before the loss notifies."""
 SERVICE_SOURCES = ("systemd", "docker", "podman", "containers", "proxmox", "libvirt", "lxc")
 """Prefixes of the subjects whose gaps hide units, containers or guests."""
 DELIVERY_FAILED = "its last delivery failed"
+
+
+def ack_id(subject: str, node_id: str | None) -> str:
+    """Returns the id under which `qd ack` stores DATA_LOSS for the whole mesh, or REVOKED_KEY for one host."""
+    return DATA_LOSS_ACK if subject == DATA_LOSS else f"revoked{node_id}"
 
 
 def _is_contact(row: Row) -> bool:
@@ -126,6 +133,8 @@ def unwatched_problems(row: ListedUnwatched) -> Iterator[Problem]:
     )
     if (row.kind, row.subject) == (SOURCE, DATA_LOSS):
         problem = _data_loss_problem(row, problem)
+    elif (row.kind, row.subject) == (SOURCE, REVOKED_KEY):
+        problem = _revoked_key_problem(row, problem)
     elif row.kind == SOURCE:
         # Data sources that stop working together on one host share a notification.
         others = [f"Also not watched there: {some_names(row.others)}"] if row.others else []
@@ -148,6 +157,20 @@ def _data_loss_problem(row: ListedUnwatched, gap: Problem) -> Problem:
         state=DATA_LOSS,
         is_urgent=True,
         is_recovering=(row.since_ms or 0) < REFETCH_MS,
+    )
+
+
+def _revoked_key_problem(row: ListedUnwatched, gap: Problem) -> Problem:
+    title = subject_on_node("revoked key", row.node)
+    return gap._replace(
+        rank=Rank.FAILING if row.state == UNSEEN else Rank.HEALTHY,
+        label="revoked key",
+        status="used",
+        title=title,
+        text=f"{title} was used: {row.reason}",
+        state=REVOKED_KEY,
+        is_urgent=True,
+        is_blind_spot=False,
     )
 
 
@@ -189,9 +212,10 @@ UNWATCHED = ListSpec(
             **dict.fromkeys((SOURCE, CHECK), "{title} is watched again {after}"),
             CONTACT: "{title} accepts notifications again {after}",
             DATA_LOSS: "{title} was restored, or its loss accepted, {after}",
+            REVOKED_KEY: "the use of a {title} is no longer reported, {after}",
             TWINS: "only one host has the key of {subject} now, {after}",
         },
-        ends_unlisted=lambda state: state in (TWINS, DATA_LOSS),
+        ends_unlisted=lambda state: state in (TWINS, DATA_LOSS, REVOKED_KEY),
         every_s=15,
     ),
 )

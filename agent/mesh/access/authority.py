@@ -1,21 +1,37 @@
-"""Authorizes operator keys on this node, by applying `key_policy` to the current roster and operators file."""
+"""Authorizes operator keys on this node, by applying `key_policy` to the current roster and operators file.
+
+Also reports the keys that were authorized only because the node had missed their revocation.
+"""
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from typing import NamedTuple
 
-from agent.chain.admin.admin_state import AdminState, Grant, parse_grant
+from agent.chain.admin.admin_state import AdminState, Grant, Revocation, parse_grant
 from agent.chain.hlc import Position
+from agent.chain.journal.journal import Journal
 from agent.core.api.operations import KeyRoles
-from agent.core.ops.message import role_suffices
+from agent.core.lists.listing import UnreadSource
+from agent.core.lists.unwatched import REVOKED_KEY, ack_id
+from agent.core.ops.message import is_op_id, role_suffices, signed_ms
 from agent.core.ops.operator_lines import Line
 from agent.core.ops.operators_file import LoginSource, Operator, Operators, Peer, match_operator
+from agent.mesh.access.authorization import AuthorizedOp
 from agent.mesh.access.key_policy import AcceptedKeys, accepted_keys
 from discovery.errors import Refused, RemoteError
 from discovery.sshkey import CERT_TYPES, Certificate, PublicKey, Reader, blob_of
+from discovery.time_units import MINUTE_MS
+from discovery.wording import some_names
 
 logger = logging.getLogger(__name__)
+
+KEY_USES_FACT = "key uses"
+KEY_USES_MAX = 256
+SPREAD_MS = 10_000
+"""Time that a revocation may take to reach a host."""
+CLOCKS_APART_MS = 5 * MINUTE_MS
 
 
 class Authority:
@@ -146,6 +162,75 @@ class Authority:
                 self._parsed_grants.clear()
             line = self._parsed_grants[grant.line] = parse_grant(grant.line)[1]
         return line
+
+
+class KeyUse(NamedTuple):
+    name: str
+    earliest_ms: int
+    """The earliest time at which the key's latest op can have been accepted, given that clocks differ."""
+
+
+class KeyUses:
+    """Notes in the journal when each key last sent an op, and reports those that did so after their revocation.
+
+    A host accepts such ops while it is cut off from the others, as it may be after it was restored from a snapshot.
+    """
+
+    def __init__(self, journal: Journal, name: str, node_id: str) -> None:
+        self._journal = journal
+        self._name = name
+        self._ack_id = ack_id(REVOKED_KEY, node_id)
+        self._uses: dict[str, KeyUse] = journal.get(KEY_USES_FACT, {}, dict[str, KeyUse])
+        self._late: dict[str, KeyUse] = {}
+
+    def record(self, authorized: AuthorizedOp, now_ms: int, *, is_alone: bool) -> None:
+        """Notes an accepted op. `is_alone` is True if no other host is reachable."""
+        if authorized.op.verb == "append":  # changes neither the host nor the mesh
+            return
+        earliest_ms = min(now_ms, signed_ms(authorized.op.op_id))
+        if is_alone:
+            # The operator's clock counts only as far as it is plausible.
+            earliest_ms = max(earliest_ms, now_ms - CLOCKS_APART_MS)
+        else:
+            # The other hosts didn't know of a revocation either, so a small delay points to a wrong clock.
+            earliest_ms -= CLOCKS_APART_MS
+        for key in fingerprints_of(authorized.signer_key):
+            previous = self._uses.pop(key, KeyUse("", 0))
+            self._uses[key] = KeyUse(authorized.operator.comment, max(earliest_ms, previous.earliest_ms))
+        unreported = [key for key in self._uses if key not in self._late]
+        for key in unreported[:-KEY_USES_MAX]:
+            del self._uses[key]
+        self._journal.set(KEY_USES_FACT, self._uses)
+
+    def update(self, state: AdminState) -> None:
+        """Finds the keys that were used after their revocation, and forgets the uses that are acknowledged."""
+        ack = state.acks.get(self._ack_id)
+        self._late = {}
+        for key in self._uses.keys() & state.cuts.keys():
+            use = self._uses[key]
+            if use.earliest_ms <= _revoked_ms(state.cuts[key]) + SPREAD_MS:
+                continue
+            if ack is None or ack.at_ms < use.earliest_ms:
+                self._late[key] = use
+            else:
+                del self._uses[key]
+                self._journal.set(KEY_USES_FACT, self._uses)
+
+    def unread(self) -> list[UnreadSource]:
+        if not self._late:
+            return []
+        names = some_names(sorted({use.name for use in self._late.values()}))
+        reason = (
+            f"{names} changed this host after being revoked; treat it as stolen "
+            f"(`qd forget {self._name} --stolen`), or if `qd audit` shows no harm, run `qd ack {REVOKED_KEY}`"
+        )
+        return [UnreadSource(REVOKED_KEY, reason)]
+
+
+def _revoked_ms(revocation: Revocation) -> int:
+    """Returns the time of a revocation by its node's clock or its operator's, whichever is later."""
+    op_id = revocation.op_id or ""
+    return max(revocation.at.wall_ms, signed_ms(op_id) if is_op_id(op_id) else 0)
 
 
 def _refuse_revoked(state: AdminState, blob: bytes) -> None:

@@ -99,8 +99,12 @@ class OpProcessor:
         monotonic: Callable[[], float] = boottime_s,
         max_role: str = ADMIN,
         check: Callable[[Op], None] = lambda op: None,
+        on_accepted: Callable[[AuthorizedOp], None] = lambda authorized: None,
     ) -> None:
-        """`check` is called for each new op after authorization, and can raise Refused to reject the op."""
+        """`check` is called for each new op after authorization, and can raise Refused to reject the op.
+
+        `on_accepted` is called once the op is recorded, before it is applied.
+        """
         self.counters: Counter[str] = Counter()
         """Number of ops by result (`done`) and by code (`refused.role`).
 
@@ -115,6 +119,7 @@ class OpProcessor:
         self._applier = applier
         self._ledger = ledger
         self._check = check
+        self._on_accepted = on_accepted
         self._verify = verify_signature
         self._wall_ms = wall_ms
         self._nonces = Nonces(monotonic, os.urandom)
@@ -360,6 +365,7 @@ class OpProcessor:
             result = self._build_result(op.op_id, op.verb, REFUSED, error.sentence, error.code)
             self._journal.finish_op(op.op_id, {**result}, at_ms=self._wall_ms())
             raise
+        self._on_accepted(authorized)
 
     async def _apply(
         self,

@@ -372,6 +372,15 @@ def test_data_loss_notifies_unless_peers_restore_it_at_once_and_ends_with_its_ro
     assert mesh.titles(120) == ["a: over: not watched: stored data on n2"]
 
 
+def test_use_of_a_revoked_key_notifies_once_without_delay_and_ends_with_its_row():
+    mesh = watched()
+    mesh.unwatched = [lost("revoked-key", since_ms=0)]
+    assert mesh.titles(30) == ["a: not watched: revoked key on n2"]
+    assert mesh.titles(600) == []
+    mesh.unwatched = []
+    assert mesh.titles(120) == ["a: over: not watched: revoked key on n2"]
+
+
 def test_failed_undo_is_an_event():
     mesh = watched()
     mesh.fail(2, "unconfirmed", "nft -f /etc/old.nft")

@@ -2,18 +2,24 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from agent.chain.admin.admin_state import AdminState, Grant, Revocation, parse_grant
+from agent.chain import Journal
+from agent.chain.admin.admin_state import Acked, AdminState, Grant, Revocation, parse_grant
 from agent.chain.hlc import BEGINNING, Position
-from agent.core.ops.operators_file import Operators
-from agent.mesh.access.authority import Authority
+from agent.core.lists.unwatched import REVOKED_KEY, ack_id
+from agent.core.ops.message import build_op, decode_op, new_ulid
+from agent.core.ops.operators_file import Operator, Operators
+from agent.mesh.access.authority import Authority, KeyUses
+from agent.mesh.access.authorization import AuthorizedOp
 from discovery.errors import Refused
 from discovery.identity import Identity
 from discovery.sshkey import blob_of, fingerprint
 from tests.agent.core.ops.operator_keys import KEY, OTHER, certificate_of
+from tests.agent.mesh.access.op_fixtures import NODE, OPERATOR, TARGET
 from tests.refusals import refusal_code
 
 NOW_MS = 1_700_000_000_000
@@ -199,3 +205,62 @@ def test_revoked_key_of_the_file_is_no_longer_listed_as_accepted(world: World) -
     assert world.authority.accepted().local
     world.revoke()
     assert world.authority.accepted().local == []
+
+
+@pytest.fixture
+def journal(tmp_path: Path) -> Iterator[Journal]:
+    with Journal(tmp_path / "journal.db", NODE) as opened:
+        yield opened
+
+
+def used_key(journal: Journal, host_s: int, operator_s: int, *, is_alone: bool = True) -> KeyUses:
+    """Records an op of the key OPERATOR, at these seconds after NOW_MS by the host's clock and by the operator's."""
+    op_id = new_ulid(NOW_MS + operator_s * 1000, bytes(10))
+    message = build_op("cordon", mesh="alpha", target=TARGET, op_id=op_id, nonce="0" * 32, now_ms=NOW_MS)
+    authorized = AuthorizedOp(
+        decode_op(message), Operator("admin", "bob", "", 1), b"", blob_of(OPERATOR), None
+    )
+    uses = KeyUses(journal, "web-1", TARGET)
+    uses.record(authorized, NOW_MS + host_s * 1000, is_alone=is_alone)
+    return uses
+
+
+def is_reported(uses: KeyUses, node_s: int = 0, acks: dict[str, Acked] | None = None) -> bool:
+    """Revokes the key OPERATOR at NOW_MS, through a node whose clock is `node_s` ahead."""
+    key = fingerprint(blob_of(OPERATOR))
+    at = Position(NOW_MS + node_s * 1000, 0, 0, 0)
+    cut = Revocation(key, BEGINNING, "ann", new_ulid(NOW_MS, bytes(10)), at)
+    uses.update(AdminState(cuts={key: cut}, acks=acks or {}))
+    return bool(uses.unread())
+
+
+@pytest.mark.parametrize(
+    ("host_s", "operator_s", "node_s", "is_alone", "expected"),
+    [
+        pytest.param(-60, -60, 0, True, False, id="before the revocation"),
+        pytest.param(0, 0, 0, True, False, id="the key revokes itself"),
+        pytest.param(5, 5, 0, True, False, id="while it spreads"),
+        pytest.param(240, -1, 0, True, False, id="fast host"),
+        pytest.param(-1, 240, 0, True, False, id="fast operator"),
+        pytest.param(-1, -1, -240, True, False, id="slow revoking node"),
+        pytest.param(240, 240, 0, False, False, id="qd on a fast host"),
+        pytest.param(3600, -1, 0, False, False, id="very fast host"),
+        pytest.param(30, 30, 0, True, True, id="cut off"),
+        pytest.param(600, -3600, 0, True, True, id="backdated"),
+        pytest.param(600, 600, 0, False, True, id="cut off with others"),
+    ],
+)
+def test_only_a_use_after_the_revocation_is_reported(
+    journal: Journal, host_s: int, operator_s: int, node_s: int, is_alone: bool, expected: bool
+) -> None:
+    assert is_reported(used_key(journal, host_s, operator_s, is_alone=is_alone), node_s) is expected
+
+
+def test_only_a_later_ack_for_this_host_ends_the_report_and_does_so_for_good(journal: Journal) -> None:
+    uses = used_key(journal, 60, 60)
+    later = Acked("ann", NOW_MS + 90_000)
+    assert is_reported(uses, acks={ack_id(REVOKED_KEY, TARGET): Acked("ann", NOW_MS + 30_000)})
+    assert is_reported(uses, acks={ack_id(REVOKED_KEY, "0" * 16): later})
+    assert is_reported(KeyUses(journal, "web-1", TARGET))
+    assert not is_reported(uses, acks={ack_id(REVOKED_KEY, TARGET): later})
+    assert not is_reported(KeyUses(journal, "web-1", TARGET))

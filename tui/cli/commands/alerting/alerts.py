@@ -17,7 +17,7 @@ from agent.core.lists.alerts import ALERTS, ListedAlert
 from agent.core.lists.checks import CHECKS
 from agent.core.lists.list_spec import Row
 from agent.core.lists.listing import Listing, Query
-from agent.core.lists.unwatched import DATA_LOSS, DATA_LOSS_ACK, UNWATCHED
+from agent.core.lists.unwatched import DATA_LOSS, DATA_LOSS_ACK, REVOKED_KEY, UNWATCHED, ack_id
 from agent.spec.selector import ALL_HOSTS
 from discovery.errors import Refused
 from discovery.wording import some_names
@@ -220,26 +220,30 @@ def ack(scope: Scope, ids: tuple[str, ...], reason: str | None) -> int:
     """Acknowledge firing alerts to stop their reminders.
 
     ID: an id from `qd alerts` or a prefix of one, or the affected host, check or service. `data-loss` accepts
-    that a host has lost stored data.
+    that a host has lost stored data, and `revoked-key` that a revoked key has changed a host.
 
     \b
     Example:
       qd ack k3f9a2
     """
-    if ids == (DATA_LOSS,):
-        return run_async(_ack_data_loss(scope, reason_field("ack", reason)))
+    if ids in ((DATA_LOSS,), (REVOKED_KEY,)):
+        return run_async(_ack_gap(scope, ids[0], reason_field("ack", reason)))
     return run_async(_ack(scope, ids, reason_field("ack", reason)))
 
 
-async def _ack_data_loss(scope: Scope, reason: Fields) -> int:
-    """Accepts the loss in each mesh that reports one. Otherwise dismisses the reports about damaged files."""
+async def _ack_gap(scope: Scope, subject: str, reason: Fields) -> int:
+    """Ends the reports with this subject in each mesh. Without one, DATA_LOSS dismisses those about damaged files."""
     async with await scope.attach() as client:
         gaps = (await client.fetch(UNWATCHED, Query(mesh=scope.mesh))).typed_rows()
-        meshes = {str(gap.mesh) for gap in gaps if gap.subject == DATA_LOSS} or {scope.mesh or client.mesh}
-        fields = {"ids": [DATA_LOSS_ACK], **reason}
-        ops = [(await _committing_node(client, mesh), fields) for mesh in sorted(meshes)]
+        acks = {(str(gap.mesh), ack_id(subject, gap.node_id)) for gap in gaps if gap.subject == subject}
+        if not acks and subject == REVOKED_KEY:
+            raise Refused("unknown", f"{subject}: no running host reports the use of a revoked key")
+        ops = [
+            (await _committing_node(client, mesh), {"ids": [stored_id], **reason})
+            for mesh, stored_id in sorted(acks or {(scope.mesh or client.mesh, DATA_LOSS_ACK)})
+        ]
         results = await send_op(scope, "ack", ops)
-    return report(scope, "ack", [{**result, "target": DATA_LOSS, "state": None} for result in results])
+    return report(scope, "ack", [{**result, "target": subject, "state": None} for result in results])
 
 
 async def _ack(scope: Scope, ids: Sequence[str], reason: Fields) -> int:
