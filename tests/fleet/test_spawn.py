@@ -77,7 +77,7 @@ def test_node_that_hangs_is_named_and_started_again(fleet: Fleet) -> None:
     assert "qd spawn --mesh alpha --name x" in reported.stderr
     home = Home.open(fleet.home)
     with pytest.raises(Hanging):  # `qd deploy` names it, too
-        asyncio.run(MeshMembership(Scope(home, None, "alpha", None, False, {}), "alpha").prepare(False))
+        asyncio.run(MeshMembership(Scope(home, None, "alpha", None, False, {}), "alpha").require_usable())
     again = fleet.qd_json("spawn", "--name", "x")
     assert again["id"] == first["id"] and again["pid"] != first["pid"]
     assert [entry.pid for entry in SpawnRegistry(home).entries()] == [again["pid"]]
