@@ -290,7 +290,6 @@ def test_two_key_rotations_make_no_member_suspect(fleet: Fleet, tmp_path: Path) 
         try:
             reported = fleet.qd("rotate-key", "--mesh", "alpha", "--via", "a", "--retire", "60s")
             assert reported.returncode == 0 and "generation 2; 3 nodes use it" in reported.stdout, reported
-            assert "away: d; they can rejoin within 60 s" in reported.stderr
             for one in (a, b, c):
                 one.wait("keys.rotated", stage="switched")
                 stages = [e["stage"] for e in one.of("keys.rotated")]

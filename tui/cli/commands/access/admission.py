@@ -14,26 +14,21 @@ from agent.core.api.admission import (
     KeysResponse,
 )
 from discovery.rpc import Empty
-from discovery.wording import counted, some_names, span_text
+from discovery.wording import counted, span_text
 from tui.cli.common import print_json, print_text, run_async, scoped
 from tui.cli.help_layout import QdCommand
 from tui.cli.mesh_choice import choose_mesh
 from tui.cli.send_op import needs_confirmation, print_failure, require_yes, send_op
-from tui.exit_codes import FAILED, OK, TIMED_OUT, USAGE, Fail, error_line
-from tui.ops.scope import Scope, print_notice, require_mesh
+from tui.exit_codes import OK, TIMED_OUT, USAGE, Fail, error_line
+from tui.ops.scope import Scope, require_mesh
 
 if TYPE_CHECKING:
-    from agent.core.api.nodes import AwaySummary
     from tui.client.client import Client
 
 logger = logging.getLogger(__name__)
 
 
 POLL_INTERVAL_S = 0.2
-DEAD_RETENTION_MS = 60_000
-"""Time for which a dead node stays in the other members' views."""
-VIEW_LAG_S = 2.0
-"""Maximum delay between two members detecting the same dead node."""
 
 
 @click.command("rotate-key", cls=QdCommand)
@@ -41,8 +36,8 @@ VIEW_LAG_S = 2.0
 def rotate_key(scope: Scope) -> int:
     """Give all running nodes a new mesh key. The old key expires after --retire.
 
-    A node that is offline during the rotation can rejoin as long as the old key works; later it needs a new
-    invitation. To lock out a host that was stolen or copied, use `qd forget HOST --stolen` instead.
+    A node that is offline during the rotation fetches the new key when it returns. To lock out a host that was
+    stolen or copied, use `qd forget HOST --stolen` instead.
 
     \b
     Example:
@@ -52,7 +47,6 @@ def rotate_key(scope: Scope) -> int:
 
 
 async def _rotate(scope: Scope) -> int:
-    from tui.client.all_nodes import all_nodes
     from tui.ops.mesh_keys import fetch_rotated_key
     from tui.ops.sender import Target
 
@@ -63,17 +57,10 @@ async def _rotate(scope: Scope) -> int:
         require_mesh(client, scope.mesh, "rotate-key")
         before = await client.ask(KEYS, Empty())
         signer = await scope.signer()
-        away = _away_names((await all_nodes(client, client.mesh, away=False))["away"])
-        if away:
-            print_notice(
-                f"away: {away}; they can rejoin within {span_text(retire_ms)}, after which they need a new `qd invite`"
-            )
         if needs_confirmation(scope):
             others = sum(row["state"] != "dead" for row in before["members"])
             effect = f"mesh {client.mesh}: {client.name} and {others} other nodes get a new key"
             require_yes("rotate-key", "replace the key?", f"{effect}; signed as {signer.fingerprint}")
-        if retire_ms < DEAD_RETENTION_MS:
-            before = await _wait_for_dead_to_expire(client, before)
 
         started_s = loop.time()
         (result,) = await send_op(scope, "rotate_key", [(Target.agent(client), {"retire_ms": retire_ms})])
@@ -88,35 +75,6 @@ async def _rotate(scope: Scope) -> int:
         print_json([{**result, "keys": after}])
     failure_status = print_failure("rotate-key", client.name, result)
     return failure_status or _report_rotation(scope, client.mesh, after, before, retire_ms)
-
-
-async def _wait_for_dead_to_expire(client: Client, keys: KeysResponse) -> KeysResponse:
-    """Waits until all members have evicted the dead nodes, and returns the refreshed `keys` response.
-
-    Until its eviction, a dead node can still log in with its node key, and would receive the rotated mesh key. Raises
-    Fail if a dead node comes back during the wait.
-    """
-    dead = {row["id"]: row["name"] for row in keys["members"] if row["state"] == "dead"}
-    if not dead:
-        return keys
-    names = ", ".join(dead.values())
-    print_notice(
-        f"{names}: stopped less than a minute ago, and could still get the new key; waiting for the minute to pass"
-    )
-    while dead.keys() & {row["id"] for row in keys["members"]}:
-        await asyncio.sleep(POLL_INTERVAL_S)
-        keys = await client.ask(KEYS, Empty())
-        returned = [row["name"] for row in keys["members"] if row["id"] in dead and row["state"] != "dead"]
-        if returned:
-            reason = "is back, and would get the new key; stop its agent and run the command again: nothing was sent"
-            raise Fail(FAILED, f"{', '.join(returned)}: {reason}")
-    await asyncio.sleep(VIEW_LAG_S)
-    return keys
-
-
-def _away_names(summary: AwaySummary) -> str:
-    """Returns the names of the offline nodes, which may miss the new key."""
-    return some_names((name for name, _ in summary["named"]), total=summary["count"])
 
 
 def _check_retire(retire_ms: int) -> None:
