@@ -213,9 +213,10 @@ class NodeChains:
             await self._admin_copy.sync()
 
     def unread(self) -> list[UnreadSource]:
-        """Returns the monitoring gaps that lost data, an unusable spec or the use of a revoked key cause."""
+        """Returns the monitoring gaps that lost data, an unusable spec or a revoked key cause."""
         gaps = [UnreadSource("spec", problem) for problem in self.spec_problems()]
-        return [*gaps, *self._key_uses.unread(), *self.data_loss.unread(is_alone=not self._other_hosts())]
+        gaps += [*self._key_uses.unread(), *self.access.unread()]
+        return [*gaps, *self.data_loss.unread(is_alone=not self._other_hosts())]
 
     def _use_spec_backup(self) -> None:
         backup = self._spec_backup.load()

@@ -98,24 +98,32 @@ def test_command_of_a_revoked_key_on_a_restored_host_is_reported_until_acknowled
         wait_until(lambda: "revoked key" not in status(), status)
 
 
-def test_restored_host_on_which_the_thief_revoked_the_owner_gets_no_key_or_secret(site: Site) -> None:
+@pytest.mark.parametrize("has_new_mesh_key", [True, False])
+def test_restored_host_on_which_the_thief_revoked_the_owner_gets_no_secret_and_notifies(
+    site: Site, has_new_mesh_key: bool
+) -> None:
     web_1, web_2 = site.deploy("web-1", "web-2")
     key = site.new_key("bob")
     site.desk.grant(key, "admin")
     wait_for_role([web_2.own], key, "admin")
     snapshot = site.copy(web_2, "snapshot")
-    site.desk.ok("operators", "revoke", "bob", "--yes")
+    if has_new_mesh_key:
+        lock_out(site.desk, "operators", "revoke", "bob")
+    else:
+        site.desk.ok("operators", "revoke", "bob", "--yes")
     restore(web_2, snapshot)
     fields = {"fingerprint": fingerprint(site.desk.key), "last": [2**50, 0, "0" * 16, 0]}
     counter = signed_record(read_identity(key, "key"), "revoke_operator", MESH, fields, wall_ms() - 60_000)
     assert AccessFile(web_2.files, MESH).add([counter]).added
     site.desk.set_secret("db", "after the theft")
 
-    web_2.own.start()
+    with AlertReceiver() as phone:
+        site.desk.ok("contacts", "add", "phone", phone.url, "--no-test")
+        web_2.own.start()
+        phone.wait("a revoked key may still work on web-2")
 
-    wait_until(
-        lambda: "disagrees with this node" in web_1.qd("doctor").stdout, "qd doctor reports the conflict"
-    )
+    doctor = web_1.qd("doctor")
+    assert doctor.returncode == 1 and "web-2: disagrees with this node" in doctor.stdout
     assert (role_at(web_1.own, site.desk.key), role_at(web_1.own, key)) == ("admin", None)
     assert not web_2.has_secret("after the theft")
 

@@ -46,8 +46,10 @@ DATA_LOSS_ACK = "dataloss"
 """The id under which `qd ack data-loss` is stored among the acknowledged alerts."""
 REVOKED_KEY = "revoked-key"
 """Subject of the row of a host that has accepted commands of a key after its revocation, and its name in `qd ack`."""
+SPLIT = "split"
+"""Subject of the row of a host whose revocation or removal another member refuses, as after mutual revocations."""
 REFETCH_MS = 30_000
-"""Time in which a host can restore lost data from other hosts, before the loss notifies."""
+"""Time in which a host can fetch missing data from other hosts, before a loss or a split notifies."""
 SERVICE_SOURCES = ("systemd", "docker", "podman", "containers", "proxmox", "libvirt", "lxc")
 """Prefixes of the subjects whose gaps hide units, containers or guests."""
 DELIVERY_FAILED = "its last delivery failed"
@@ -135,6 +137,8 @@ def unwatched_problems(row: ListedUnwatched) -> Iterator[Problem]:
         problem = _data_loss_problem(row, problem)
     elif (row.kind, row.subject) == (SOURCE, REVOKED_KEY):
         problem = _revoked_key_problem(row, problem)
+    elif (row.kind, row.subject) == (SOURCE, SPLIT):
+        problem = _split_problem(row, problem)
     elif row.kind == SOURCE:
         # Data sources that stop working together on one host share a notification.
         others = [f"Also not watched there: {some_names(row.others)}"] if row.others else []
@@ -171,6 +175,21 @@ def _revoked_key_problem(row: ListedUnwatched, gap: Problem) -> Problem:
         state=REVOKED_KEY,
         is_urgent=True,
         is_blind_spot=False,
+    )
+
+
+def _split_problem(row: ListedUnwatched, gap: Problem) -> Problem:
+    title = subject_on_node("revocation", row.node)
+    return gap._replace(
+        rank=Rank.FAILING if row.state == UNSEEN else Rank.HEALTHY,
+        label="revocation",
+        status="refused",
+        title=title,
+        text=f"{title} is refused by other hosts: {row.reason}",
+        state=SPLIT,
+        is_urgent=True,
+        is_blind_spot=False,
+        is_recovering=(row.since_ms or 0) < REFETCH_MS,
     )
 
 
@@ -213,9 +232,10 @@ UNWATCHED = ListSpec(
             CONTACT: "{title} accepts notifications again {after}",
             DATA_LOSS: "{title} was restored, or its loss accepted, {after}",
             REVOKED_KEY: "the use of a {title} is no longer reported, {after}",
+            SPLIT: "the {title} is no longer refused, {after}",
             TWINS: "only one host has the key of {subject} now, {after}",
         },
-        ends_unlisted=lambda state: state in (TWINS, DATA_LOSS, REVOKED_KEY),
+        ends_unlisted=lambda state: state in (TWINS, DATA_LOSS, REVOKED_KEY, SPLIT),
         every_s=15,
     ),
 )

@@ -25,6 +25,8 @@ from agent.core.api.access import (
     SpreadRequest,
     SpreadResponse,
 )
+from agent.core.lists.listing import UnreadSource
+from agent.core.lists.unwatched import SPLIT
 from agent.core.rights import ADMIN, KNOCK, OP
 from agent.mesh.admission.access_exchange import Exchange, exchange_access, first_page, to_wire_records
 from agent.mesh.admission.node_access import NodeAccess
@@ -50,6 +52,7 @@ FANOUT = 32
 RELAY_FANOUT = 4
 PARALLEL_CALLS = 32
 ASK_SPACING_S = 1.0
+SPLIT_ADVICE = "compare `qd operators --via HOST`, and run `qd deploy` for the hosts that are wrong"
 
 
 class AccessSync:
@@ -64,6 +67,8 @@ class AccessSync:
         self._asked_at = BoundedDict[int, float]()
         self._differing: set[int] = set()
         """The members with which the last exchange has left a difference."""
+        self._refusing: set[int] = set()
+        """The members that have refused a revocation or removal of this node. They may have another mesh key."""
         self._confirmed = BoundedDict[int, frozenset[bytes]]()
         """The revocations and removals that each node is known to store."""
 
@@ -98,6 +103,7 @@ class AccessSync:
     def handle_sync_note(self, node: int, note: object, *, act: bool = False) -> None:
         if note == self.own.access.digest:
             self._differing.discard(node)
+            self._refusing.discard(node)
             self._confirmed[node] = frozenset(self.own.access.removal_ids)
         elif note is not None:
             self._confirmed.pop(node, None)
@@ -124,14 +130,23 @@ class AccessSync:
         problems = []
         if self.own.write_problem is not None:
             problems.append(f"changes of access would be lost at a restart: {self.own.write_problem}")
-        present = self._swim.present
-        names = sorted(present[node].record.name for node in self._differing if node in present)
+        names = self._names_of(self._refusing.union(self._differing & self._swim.present.keys()))
         if names:
             problems.append(
                 f"{some_names(names)}: disagrees with this node about operators or members, as after mutual "
-                "revocations; compare `qd operators --via HOST`, and run `qd deploy` for the hosts that are wrong"
+                f"revocations; {SPLIT_ADVICE}"
             )
         return problems
+
+    def unread(self) -> list[UnreadSource]:
+        names = self._names_of(self._refusing)
+        if not names:
+            return []
+        return [UnreadSource(SPLIT, f"a revoked key may still work on {some_names(names)}; {SPLIT_ADVICE}")]
+
+    def _names_of(self, nodes: set[int]) -> list[str]:
+        members = self.own.access.state.members
+        return sorted(members[node].name for node in map(id_text, nodes) if node in members)
 
     # --- calling
 
@@ -205,7 +220,12 @@ class AccessSync:
         access = _visible_to(self.own, login.node)
         if login.node is not None:
             held = set(request.known).difference(request.refused)
-            self._confirmed[login.node] = frozenset(held.intersection(access.removal_ids))
+            removals = frozenset(access.removal_ids)
+            self._confirmed[login.node] = removals & held
+            if removals <= held:
+                self._refusing.discard(login.node)
+            elif self.own.is_member(login.node) and not removals.isdisjoint(request.refused):
+                self._refusing.add(login.node)
         page = first_page(access.records, access.ids.difference(request.known))
         return AccessResponse(to_wire_records(page), lacking, problem, access.genesis)
 

@@ -381,6 +381,16 @@ def test_use_of_a_revoked_key_notifies_once_without_delay_and_ends_with_its_row(
     assert mesh.titles(120) == ["a: over: not watched: revoked key on n2"]
 
 
+def test_split_notifies_unless_the_hosts_agree_at_once_and_ends_with_its_row():
+    mesh = watched()
+    mesh.unwatched = [lost("split", since_ms=0)]
+    assert mesh.titles(20) == []
+    mesh.unwatched = [lost("split", since_ms=30_000)]
+    assert mesh.titles(30) == ["a: not watched: revocation on n2"]
+    mesh.unwatched = []
+    assert mesh.titles(120) == ["a: over: not watched: revocation on n2"]
+
+
 def test_failed_undo_is_an_event():
     mesh = watched()
     mesh.fail(2, "unconfirmed", "nft -f /etc/old.nft")
