@@ -29,7 +29,7 @@ CALL_TIMEOUT_S = 3.0
 class MemberGate:
     """The membership filter of the mesh's gossip pool.
 
-    `ask(member)` requests a member's access records. `recognise(record)` may inherit a node from before an upgrade.
+    `ask(member)` requests a member's access records. `recognise(record)` may make a node of an earlier release a member.
     """
 
     def __init__(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import logging
 
 from agent.chain.admin.access_record import AccessRecord, signed_record
@@ -15,7 +16,9 @@ from agent.process.home.own_keys import key_fingerprint, public_file
 from agent.process.system.small_files import locked_folder
 from discovery.error_log import log_and_ignore
 from discovery.errors import LocalError, Refused
-from discovery.identity import Identity, id_text
+from discovery.identity import id_text
+from discovery.member import Record
+from discovery.versions import runs_this_version
 
 logger = logging.getLogger(__name__)
 
@@ -59,20 +62,31 @@ def own_records(context: NodeContext, access: AccessSet) -> list[AccessRecord]:
     is_signed = own is not None and own.op_id is not None and own.name == context.name
     if is_signed or node in access.state.removed:
         return []
-
-    def sign(key: Identity, verb: str, **args: object) -> list[AccessRecord]:
-        return [signed_record(key, verb, context.mesh, args, wall_ms())]
-
     identity = context.identity
     if any(invitation.joined == identity.pub for invitation in access.state.invitations.values()):
-        return sign(identity, "claim_name", name=context.name)
+        return [signed_record(identity, "claim_name", context.mesh, {"name": context.name}, wall_ms())]
+    return _admission(context, access, identity.pub, context.name, context.settings.kind)
+
+
+def sibling_records(context: NodeContext, access: AccessSet, record: Record) -> list[AccessRecord]:
+    """Returns the record that admits a node of this folder whose version can't sign its own admission."""
+    node = id_text(record.id)
+    if node in access.state.members or node in access.state.removed or runs_this_version(record):
+        return []
+    sibling = (context.mesh, record.name, base64.b64encode(record.pub).decode())
+    if not any((entry.mesh, entry.name, entry.pub) == sibling for entry in context.home.running()):
+        return []
+    return _admission(context, access, record.pub, record.name, record.kind)
+
+
+def _admission(
+    context: NodeContext, access: AccessSet, pub: bytes, name: str, kind: str
+) -> list[AccessRecord]:
+    """Signs an admission with the folder's operator key, if that is a mesh admin."""
     key_file = context.home.operator_key_file
     if access.is_admin(key_fingerprint(key_file) or "", wall_ms()):
         with log_and_ignore(logger, "reading the operator key", LocalError):
-            admitted = {
-                "pub": identity.pub,
-                "name": context.name,
-                "secrets": context.settings.kind != "console",
-            }
-            return sign(read_identity(key_file, "operator key"), "admit", nodes=[admitted])
+            key = read_identity(key_file, "operator key")
+            nodes = [{"pub": pub, "name": name, "secrets": kind != "console"}]
+            return [signed_record(key, "admit", context.mesh, {"nodes": nodes}, wall_ms())]
     return []
