@@ -13,10 +13,8 @@ import json
 import re
 from collections.abc import Collection, Iterable
 from enum import Enum, Flag, auto, unique
-from typing import Annotated, NamedTuple, NewType
+from typing import NamedTuple, NewType
 from urllib.parse import quote, quote_plus, unquote
-
-from msgspec import Meta
 
 from discovery.text import clean
 
@@ -109,10 +107,10 @@ class _Spellings(NamedTuple):
 class Trace(NamedTuple):
     """Recognises one spelling of a deleted secret without containing it. Logs keep the secret after its deletion."""
 
-    prefix: Annotated[str, Meta(min_length=1)]
+    prefix: str
     """The first few characters, so that only a few positions in a text have to be hashed."""
-    length: Annotated[int, Meta(ge=SECRET_MIN_CHARS)]
-    salt: Annotated[bytes, Meta(max_length=hashlib.blake2s.MAX_KEY_SIZE)]
+    length: int
+    salt: bytes
     digest: bytes
 
     @classmethod

@@ -30,7 +30,8 @@ class DeletedSecrets:
 
     def load(self) -> None:
         with log_and_ignore(logger, "reading the traces of deleted secrets", OSError, msgspec.DecodeError):
-            self._traces = msgspec.msgpack.decode(self._path.read_bytes(), type=list[Trace])
+            traces = msgspec.msgpack.decode(self._path.read_bytes(), type=list[Trace])
+            self._traces = [trace for trace in traces if trace.prefix and len(trace.salt) == SALT_BYTES]
             remember_traces(self._traces)
 
     def add(self, value: bytes) -> None:
