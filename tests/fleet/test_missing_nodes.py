@@ -74,7 +74,7 @@ def test_missing_node_stays_listed_after_all_nodes_restart_until_forgotten(fleet
     b.stop()
     assert run_op(fleet, "forget", "a", "--via", "a", status=1)[0]["result"] == "refused"
     (answer,) = run_op(fleet, "forget", "b", "c", "--via", "a")[1:]
-    assert (answer["target"], answer["result"]) == ("c", "done") and "rotate-key" in answer["reason"]
+    assert (answer["target"], answer["result"]) == ("c", "done") and "--stolen" in answer["reason"]
     assert away_rows(fleet, a) == {}
     b.start()  # b was off while c was forgotten, so b still listed c
     fleet.converged([a, b])

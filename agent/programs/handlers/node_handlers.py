@@ -115,8 +115,8 @@ class NodeHandlers:
     async def _forget(self, op: Op, by: str) -> str:
         name = op.args_as(Forget).name
         return (
-            f"{name} was removed from the list, but is still a member and can return; "
-            f"`qd forget {name} --stolen` ends its membership"
+            f"{name} was removed from the list; it can return unless `qd undeploy` or "
+            f"`qd forget {name} --stolen` has ended its membership"
         )
 
     async def _tag(self, op: Op, by: str) -> str | None:
