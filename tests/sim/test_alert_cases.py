@@ -41,7 +41,12 @@ def test_half_of_the_mesh_without_uplink_never_reports_the_other_half(cut_site: 
 def test_silences_hold_through_new_specs_missed_polls_and_a_failover(rng: random.Random) -> None:
     hosts = [FullHost(number, 0, started_s=-1000.0 + number) for number in range(1, 4)]
     world = FullWorld(rng, hosts, active_rules([], {"phone": 0}))
-    filters = ("daemons name=nginx.service", "checks name=site-n3", "disks mount=/srv")
+    filters = (
+        "daemons name=nginx.service",
+        "daemons name=worker*",
+        "checks name=site-n3",
+        "disks mount=/srv",
+    )
     until_ms = world.now.ms + 600_000
     world.admin = AdminState(
         silences={each: Silence(each, until_ms, "ops", world.now.ms) for each in filters}
