@@ -279,7 +279,7 @@ class AlertTracker:
 
     def _is_forgotten(self, node_id: str) -> bool:
         known = self.state.nodes.get(node_id)
-        return known is not None and known.ended is not None
+        return (known is not None and known.ended is not None) or self.state.is_locked_out(node_id)
 
     # --- alerts
 
@@ -445,6 +445,8 @@ class AlertTracker:
     def _recheck_node_alert(self, alert: Alert, now: Now) -> None:
         node_id = alert.node_id if alert.cause == DEAD else alert.row
         row = self._fleet.get(node_id or "")
+        if row is None and self._is_forgotten(node_id or ""):
+            self.timers.clear(alert.key, now)
         if row is None or not has_current_state(row):
             return
         if alert.cause == DEAD:

@@ -8,7 +8,7 @@ import pytest
 from agent.alerts.collect.whole_list import WholeList
 from agent.alerts.records import holds
 from agent.alerts.route.receivers import Receiver
-from agent.chain.admin.admin_state import Acked, AdminState, Silence
+from agent.chain.admin.admin_state import Acked, AdminState, Desired, Ended, Silence
 from agent.core.lists.unwatched import REFETCH_MS
 from agent.spec.builtin_alerts import active_rules
 from agent.spec.parser import read_spec
@@ -52,6 +52,25 @@ def test_unit_that_is_gone_or_ignored_ends_as_removed(after):
     mesh.daemons = after
     ((_, end),) = mesh.notifications()
     assert end.title == "over: service failed: nginx.service on n2, removed" and end.is_unrecovered
+
+
+@pytest.mark.parametrize(
+    "state",
+    [AdminState(removed=[id_text(9)]), AdminState(nodes={id_text(9): Desired(ended=Ended(0, 1))})],
+    ids=["removed", "forgotten"],
+)
+def test_other_senders_alert_about_an_unlisted_host_ends_when_that_is_gone_for_good(state):
+    other = watched()
+    other.change("dead", 2)
+    other.run(300)
+    node = id_text(9)
+    mesh = watched()
+    mesh.known_alerts.put(msgspec.structs.replace(only_alert(other), row=node, node_id=node))
+    mesh.run(300)
+    assert only_alert(mesh).node_id == node
+    mesh.tracker.set_admin_state(state)
+    mesh.run(300)
+    assert not mesh.known_alerts.all_firing()
 
 
 def test_container_hidden_by_conversion_to_read_only_does_not_recover():
