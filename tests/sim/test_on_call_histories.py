@@ -44,12 +44,12 @@ NOT_GENERATED = {
         daemon start stop restart restart_daemons clear_avoid cordon uncordon
     """,
     "a job's turn and its alerts; see test_troubles_in_circumstances.py": "patch job job_pause job_resume job_cancel",
-    "ends a node as `forget` does": "kill",
+    "ends a node as `forget` does": "kill remove",
     "delays another operation": "order withdraw_order confirm",
     "needs a second mesh; see tests/agent/alerts/collect/test_mesh_source.py": "forget_mesh",
     "doesn't affect alerts": """
         chain artifact host.never_restart host.check_images append put run copy drop_replicas invalidate_placement
-        invite rotate_key lock_out finish_lock_out grant_operator revoke_operator
+        invite join claim_name admit rotate_key lock_out finish_lock_out grant_operator revoke_operator
     """,
 }
 """The tables, keys and operations that the histories leave out, by the reason."""

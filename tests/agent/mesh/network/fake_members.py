@@ -17,6 +17,7 @@ from typing import Any
 
 import msgspec
 
+from agent.chain.admin.membership import InheritedMember
 from agent.core.settings import config
 from agent.mesh.admission.bootstrap import create_mesh
 from agent.node.components import Components
@@ -31,6 +32,7 @@ from discovery.versions import LEVEL
 
 MESH = "crowd"
 ROUND_TRIP_S = 0.001
+SPARE = 100
 
 
 class FakeMember:
@@ -76,6 +78,7 @@ class FakeMesh:
         self.pool, self.swim = node.gossip.pool, node.gossip.swim
         self.members: list[FakeMember] = []
         self.by_addr: dict[Addr, FakeMember] = {}
+        self._admitted: list[FakeMember] = []
         self.sent = self.sent_bytes = 0
         self._pass_on = self.pool._apply_effect
         self.pool._apply_effect = self._apply_effect  # type: ignore[method-assign]
@@ -83,7 +86,7 @@ class FakeMesh:
     async def meet(self) -> None:
         """Adds all members, as the node knows them after a while."""
         for number in range(1, self.size + 1):
-            self._add(FakeMember(number, self.rng))
+            self._add(self._next_member())
             if number % 200 == 0:
                 self.pool.flush()
                 await asyncio.sleep(0)
@@ -91,6 +94,16 @@ class FakeMesh:
             self.swim.view.timers.cancel(("first_probe", member.key.id))
         self.swim.view.synced = True
         self.pool.flush()
+
+    def _next_member(self) -> FakeMember:
+        """Returns a new member. They are admitted in batches, so that most arrivals don't include that work."""
+        if not self._admitted:
+            first = len(self.by_addr) + 1
+            self._admitted = [FakeMember(first + offset, self.rng) for offset in range(self.size + SPARE)]
+            self.node.network.access.inherit(
+                InheritedMember(member.key.pub, member.record.name, 0) for member in self._admitted
+            )
+        return self._admitted.pop(0)
 
     def _add(self, member: FakeMember) -> FakeMember:
         self.members.append(member)
@@ -102,7 +115,7 @@ class FakeMesh:
 
     def come(self) -> None:
         """Adds one more member."""
-        member = FakeMember(len(self.members) + 1, self.rng)
+        member = self._next_member()
         self.members.append(member)
         self.by_addr[member.addr] = member
         self.hear(member, wire.Update(seal_record(member.record, member.key.sign)))
