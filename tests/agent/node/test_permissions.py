@@ -20,6 +20,7 @@ import pytest
 
 from agent.chain.admin import admin_record
 from agent.chain.admin.access_record import AccessRecord
+from agent.chain.admin.membership import InheritedMember
 from agent.chain.hlc import Stamp
 from agent.core.ops.message import NAMESPACE, ROLES, VERBS, build_op, decode_op
 from agent.core.ops.operators_file import Operators
@@ -112,7 +113,7 @@ METHODS: dict[str, set[str]] = {
     ),
     **dict.fromkeys(("specs", "spec_text", "changes", "jobs", "unwatched", "defects"), PEOPLE),
     **dict.fromkeys(("own_changes", "own_unconfirmed", "own_defects"), MEMBER),
-    **dict.fromkeys(("artifact_put", "fetch", "fetch_list", "fetch_suspect", "invite"), PEOPLE),
+    **dict.fromkeys(("artifact_put", "fetch", "fetch_list", "fetch_suspect"), PEOPLE),
     **dict.fromkeys(("tail", "artifact", "blob", "blob_list", "blob_suspect", "pulls"), PEOPLE | MEMBER),
     **dict.fromkeys(
         (
@@ -150,7 +151,8 @@ METHODS: dict[str, set[str]] = {
     "greet": {"home", "admin"},
     "own_greet": MEMBER,
     "admission": {"newcomer"},
-    "join": {"newcomer"},
+    # Both refuse a request in the form of 0.7.0, which an empty one has.
+    **dict.fromkeys(("invite", "join"), set()),
     "knock": {"holder of the mesh's key"},
     "access": MEMBER | PEOPLE | {"holder of the mesh's key", "returning node"},
     "join_keys": {"admin"},
@@ -212,10 +214,12 @@ def test_every_method_lets_in_whom_it_is_for_and_nobody_else(tmp_path: Path) -> 
             assert not life.done(), life.exception()
             await asyncio.sleep(0.01)
         methods, me = method_table(node.components.api.handlers), node.components.resources.context.identity
+        peer = Identity.from_seed(bytes(32))
+        node.components.network.access.inherit([InheritedMember(peer.pub, "peer", 0)])
         found: dict[str, set[str]] = {name: set() for name in methods}
         for name, handler in methods.items():
             for who, kind, role in LOGINS:
-                known = me.id + 1 if kind in ("member", "backbone") else None
+                known = peer.id if kind in ("member", "backbone") else None
                 if await may_call(handler, Login(kind, known, me.pub, "SHA256:x", role, me.pub_openssh())):
                     found[name].add(who)
         program = Login("op", None, me.pub, "SHA256:x", "append", me.pub_openssh())
