@@ -113,7 +113,7 @@ METHODS: dict[str, set[str]] = {
     ),
     **dict.fromkeys(("specs", "spec_text", "changes", "jobs", "unwatched", "defects"), PEOPLE),
     **dict.fromkeys(("own_changes", "own_unconfirmed", "own_defects"), MEMBER),
-    **dict.fromkeys(("artifact_put", "fetch", "fetch_list", "fetch_suspect"), PEOPLE),
+    **dict.fromkeys(("artifact_put", "fetch", "fetch_list", "fetch_suspect", "invite"), PEOPLE),
     **dict.fromkeys(("tail", "artifact", "blob", "blob_list", "blob_suspect", "pulls"), PEOPLE | MEMBER),
     **dict.fromkeys(
         (
@@ -151,8 +151,7 @@ METHODS: dict[str, set[str]] = {
     "greet": {"home", "admin"},
     "own_greet": MEMBER,
     "admission": {"newcomer"},
-    # Both refuse a request in the form of 0.7.0, which an empty one has.
-    **dict.fromkeys(("invite", "join"), set()),
+    "join": {"newcomer"},
     "knock": {"holder of the mesh's key"},
     "access": MEMBER | PEOPLE | {"holder of the mesh's key", "returning node"},
     "join_keys": {"admin"},
@@ -238,7 +237,8 @@ def test_every_method_lets_in_whom_it_is_for_and_nobody_else(tmp_path: Path) -> 
         return found, appender
 
     found, appender = asyncio.run(run())
-    assert found == METHODS
+    # These two refuse a request in the form of 0.7.0, which an empty one has.
+    assert found == METHODS | {"invite": set(), "join": set()}
     assert appender == APPENDER
     assert METHODS.keys() == RIGHTS_OF_METHODS.keys()
 
