@@ -50,8 +50,9 @@ class Node:
             journal=JournalFeed(self.journal, identity.pub, self.chain),
             now_ms=self.now_ms,
         )
+        self.access = access_of()
         self.admin = AdminChain(
-            self.store, self.replicas, identity, lambda: net.access, now_ms=self.now_ms, **admin
+            self.store, self.replicas, identity, lambda: self.access, now_ms=self.now_ms, **admin
         )
 
     def now_ms(self) -> int:
@@ -76,8 +77,14 @@ class Node:
 
     async def commit(self, message: bytes, signer: Identity = OPS1, by: str = "ops1") -> Any:
         signature = sshsig.sign(message, signer, NAMESPACE)
-        self.net.access = self.net.access.merged([AccessRecord(message, signature)]).access
+        self.access = self.access.merged([AccessRecord(message, signature)]).access
+        self.share_access()
         return await self.admin.commit_op(message, signature, by)
+
+    def share_access(self) -> None:
+        for other in self.net.nodes.values():
+            if self.net.connected(self.identity.id, other.identity.id):
+                other.access = other.access.merged(self.access.records).access
 
     async def close(self) -> None:
         await self.replicas.stop()
@@ -88,7 +95,6 @@ class Node:
 class Net:
     def __init__(self, root: Path) -> None:
         self.root = root
-        self.access = access_of()
         self.nodes: dict[int, Node] = {}
         self.down: set[int] = set()
         self.sides: list[set[int]] = []
@@ -114,6 +120,7 @@ class Net:
     def gossip(self) -> None:
         """A push/pull of everybody with everybody."""
         for node in self.nodes.values():
+            node.share_access()
             for other in self.nodes.values():
                 if node is not other and self.connected(node.identity.id, other.identity.id):
                     node.replicas.handle_checksums(other.identity.id, other.replicas.checksums(), act=True)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import AsyncMock, Mock
@@ -20,13 +21,14 @@ from tests.discovery.test_member import record
 SPEC = read_spec('[[daemon]]\nname = "store"\ncommand = ["true"]\non = "tag.role=db,tag.zone=a"')
 
 
-def test_concurrent_changes_cannot_match_a_selector_together() -> None:
+def test_concurrent_changes_cannot_match_a_selector_together(tmp_path) -> None:
     local = SimpleNamespace(record=record(tags={}))
 
     def update_self(now: float, tags: dict[str, str]) -> None:
         local.record = msgspec.structs.replace(local.record, tags=tags)
 
-    context: Any = Mock(settings=SimpleNamespace(tag={}), journal=AsyncMock(get=Mock(return_value={})))
+    journal = AsyncMock(get=Mock(return_value={}), counters=Counter())
+    context: Any = Mock(settings=SimpleNamespace(tag={}), journal=journal, folder=Mock(path=tmp_path))
     pool: Any = Mock(swim=SimpleNamespace(local=local, update_self=update_self))
     tags = NodeTags(context, pool, lambda: SPEC, lambda: None)
     first, second = (Op(Mock(), "tag", Tags(add), "operate") for add in ({"role": "db"}, {"zone": "a"}))
@@ -38,11 +40,11 @@ def test_concurrent_changes_cannot_match_a_selector_together() -> None:
     assert local.record.tags == {"role": "db"}
 
 
-def test_admins_change_is_stored_and_outlasts_a_restart_unless_the_configured_value_changes() -> None:
+def test_admins_change_is_stored_and_outlasts_a_restart_unless_the_configured_value_changes(tmp_path) -> None:
     def start(configured, stored):
-        journal = SimpleNamespace(get=lambda *_: stored, set_durably=AsyncMock())
+        journal = SimpleNamespace(get=lambda *_: stored, set_durably=AsyncMock(), counters=Counter())
         swim = Mock(local=SimpleNamespace(record=record(tags=configured)))
-        context = Mock(settings=SimpleNamespace(tag=configured), journal=journal)
+        context = Mock(settings=SimpleNamespace(tag=configured), journal=journal, folder=Mock(path=tmp_path))
         return NodeTags(context, Mock(swim=swim), lambda: SPEC, on_change), journal, swim
 
     on_change = Mock()

@@ -95,6 +95,7 @@ def test_exec_over_mesh_login_needs_role_operate(tmp_path: Path) -> None:
         assert {who for who, code in found.items() if code == "login"} == {
             "newcomer",
             "holder of the mesh's key",
+            "returning node",
             "backbone",
         }
     assert desk.refused == ["role", "role"]

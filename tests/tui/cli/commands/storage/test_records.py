@@ -160,7 +160,7 @@ def test_tail_shows_who_wrote_what_and_nothing_that_could_harm_a_terminal(
     assert first.endswith("  alpha.broker.b1  ops1  one") and second.strip() == "two[31m"
     assert third.endswith("(not verified)  base64 AAE=")
     assert qd.err == "" and "\x1b" not in qd.out
-    assert holder.asked[-1] == {"chain": "log", "limit": 2048, "follow": False}
+    assert holder.asked[-1] == {"chain": "log", "limit": 2048, "follow": False, "ticket": None}
     assert qd("tail", "log", "--limit", "1", "--json") == 0
     assert [json.loads(line) for line in qd.out.splitlines()] == holder.records[1:]
 
