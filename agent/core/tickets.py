@@ -48,7 +48,7 @@ class Ticket(msgspec.Struct, frozen=True):
 
 
 class Requester(NamedTuple):
-    """The rights of whoever made the request that a node is serving, also if another node forwarded it."""
+    """The rights of the author of the current request, even if another node forwarded it."""
 
     role: str | None = OBSERVE
     """The role for this host's own data."""

@@ -134,11 +134,11 @@ def unwatched_problems(row: ListedUnwatched) -> Iterator[Problem]:
         not_to=row.subject if row.kind == CONTACT else "",
     )
     if (row.kind, row.subject) == (SOURCE, DATA_LOSS):
-        problem = _data_loss_problem(row, problem)
+        problem = _urgent_problem(row, problem, "stored data", "lost", "was lost")
     elif (row.kind, row.subject) == (SOURCE, REVOKED_KEY):
-        problem = _revoked_key_problem(row, problem)
+        problem = _urgent_problem(row, problem, "revoked key", "used", "was used")
     elif (row.kind, row.subject) == (SOURCE, SPLIT):
-        problem = _split_problem(row, problem)
+        problem = _urgent_problem(row, problem, "revocation", "refused", "is refused by other hosts")
     elif row.kind == SOURCE:
         # Data sources that stop working together on one host share a notification.
         others = [f"Also not watched there: {some_names(row.others)}"] if row.others else []
@@ -150,46 +150,19 @@ def unwatched_problems(row: ListedUnwatched) -> Iterator[Problem]:
     yield problem
 
 
-def _data_loss_problem(row: ListedUnwatched, gap: Problem) -> Problem:
-    title = subject_on_node("stored data", row.node)
+def _urgent_problem(row: ListedUnwatched, gap: Problem, label: str, status: str, predicate: str) -> Problem:
+    """Returns the problem of a row that reports harm instead of a monitoring gap."""
+    title = subject_on_node(label, row.node)
     return gap._replace(
         rank=Rank.FAILING if row.state == UNSEEN else Rank.HEALTHY,
-        label="stored data",
-        status="lost",
+        label=label,
+        status=status,
         title=title,
-        text=f"{title} was lost: {row.reason}",
-        state=DATA_LOSS,
+        text=f"{title} {predicate}: {row.reason}",
+        state=row.subject,
         is_urgent=True,
-        is_recovering=(row.since_ms or 0) < REFETCH_MS,
-    )
-
-
-def _revoked_key_problem(row: ListedUnwatched, gap: Problem) -> Problem:
-    title = subject_on_node("revoked key", row.node)
-    return gap._replace(
-        rank=Rank.FAILING if row.state == UNSEEN else Rank.HEALTHY,
-        label="revoked key",
-        status="used",
-        title=title,
-        text=f"{title} was used: {row.reason}",
-        state=REVOKED_KEY,
-        is_urgent=True,
-        is_blind_spot=False,
-    )
-
-
-def _split_problem(row: ListedUnwatched, gap: Problem) -> Problem:
-    title = subject_on_node("revocation", row.node)
-    return gap._replace(
-        rank=Rank.FAILING if row.state == UNSEEN else Rank.HEALTHY,
-        label="revocation",
-        status="refused",
-        title=title,
-        text=f"{title} is refused by other hosts: {row.reason}",
-        state=SPLIT,
-        is_urgent=True,
-        is_blind_spot=False,
-        is_recovering=(row.since_ms or 0) < REFETCH_MS,
+        is_blind_spot=gap.is_blind_spot and row.subject == DATA_LOSS,
+        is_recovering=row.subject in (DATA_LOSS, SPLIT) and (row.since_ms or 0) < REFETCH_MS,
     )
 
 

@@ -1,4 +1,4 @@
-"""Determines the rights of whoever made a request, from the caller's login and the request's ticket."""
+"""Determines the rights of a request's author, from the caller's login and the request's ticket."""
 
 from __future__ import annotations
 
