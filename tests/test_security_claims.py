@@ -1,6 +1,6 @@
 """Maps each claim in the tables of docs/reference/security.md to the tests that show it.
 
-A claim is a part of a "Can't" cell, or of a row that `max_role` blocks. To add one to the page, add it here with its test.
+A claim is a part of a "Can't" cell. To add one to the page, add it here with its test.
 """
 
 from __future__ import annotations
@@ -38,7 +38,6 @@ RELAY_ONLY_TO_AGENTS = RELAY + "test_relay_to_address_of_another_server_refuses"
 PING_TOKEN = KEYS + "test_ping_token_reports_only_its_heartbeat_and_reads_nothing"
 CONSOLE_REFUSES = CONSOLE + "test_command_that_reaches_into_the_machine_is_refused"
 LOGS_NOT_SEARCHED = "agent/rpc/test_search_methods.py::test_node_that_shows_no_logs_does_not_search_them"
-MAX_ROLE_BLOCKS = KEYS + "test_max_role_blocks_a_node_that_calls_the_host_directly"
 STOLEN_HOST = "fleet/test_stolen_host.py::test_online_host_and_nodes_from_its_copy_get_no_login_key_or_secret"
 STOLEN_KEY = "fleet/test_stolen_key.py::test_stolen_signer_is_replaced_while_the_thief_runs_nodes"
 KEY_ALONE = "fleet/test_membership.py::test_mesh_key_alone_gives_nothing_until_an_admin_admits_the_node"
@@ -75,35 +74,23 @@ CANNOT: dict[str, dict[str, list[str]]] = {
             "fleet/test_refusals.py::test_node_with_another_mesh_key_stays_outside",
         ],
     },
-    "The mesh's shared keys": {
+    "The keys that hosts share": {
         "Join the mesh, get a list, spec or secret": [KEY_ALONE],
         "log in as a node": [
             KEYS + "test_mesh_key_cannot_log_in_as_a_node",
             LIAR + "test_a_second_key_for_a_known_id_is_refused_and_counted",
         ],
-        "send commands": [ONLY_OPERATORS_SIGN],
-    },
-    "The backbone key": {
-        "Impersonate your mesh to meshes that already know it": [
-            TRUST + "test_impostor_of_a_mesh_is_told_and_changes_nothing"
-        ],
-        "List your nodes": [
-            TRUST + "test_mesh_that_lists_nobody_shows_counts_until_it_lists_us",
-            METHODS_BY_LOGIN,
-        ],
-        "send commands": [METHODS_BY_LOGIN, RELAY_GRANTS_NOTHING],
-        "reach any other port": [
+        "send commands": [ONLY_OPERATORS_SIGN, METHODS_BY_LOGIN, RELAY_GRANTS_NOTHING],
+        "Reach any other port": [
             METHODS_BY_LOGIN,
             RELAY + "test_relay_with_bad_target_refuses",
             RELAY_ONLY_TO_AGENTS,
         ],
-    },
-    "Control of a relay node": {
-        "Read or modify the traffic": [
-            RELAYED_TRAFFIC,
-            "discovery/links/test_dialer.py::test_dial_where_another_key_answers_is_refused_by_name",
+        "impersonate another known mesh": [TRUST + "test_impostor_of_a_mesh_is_told_and_changes_nothing"],
+        "list the nodes of a mesh that doesn't trust yours": [
+            TRUST + "test_mesh_that_lists_nobody_shows_counts_until_it_lists_us",
+            METHODS_BY_LOGIN,
         ],
-        "use your role in the destination mesh": [RELAY_GRANTS_NOTHING],
     },
     "An unused invitation": {
         "Join twice": ["fleet/test_admission.py::test_two_joins_with_one_token_admit_only_one"],
@@ -123,14 +110,17 @@ CANNOT: dict[str, dict[str, list[str]]] = {
         "See failure reasons, messages, URLs or log lines": [
             KEYS + "test_metrics_port_shows_no_reason_message_url_or_log_line"
         ],
-        "Change anything": [KEYS + "test_metrics_port_accepts_no_change_without_a_token"],
-    },
-    "Access to the metrics port, and a": {
         "Report another heartbeat": [PING_TOKEN],
-        "read or change anything else": [PING_TOKEN],
+        "change anything else": [PING_TOKEN, KEYS + "test_metrics_port_accepts_no_change_without_a_token"],
     },
     "An operator's key": {
         "Exceed that role": [OPS_BY_SIGNER, METHODS_BY_LOGIN, FIRST_KEY_LIMITS],
+        "a host's [`max_role`](access.md#maximum-role)": [
+            KEYS + "test_max_role_blocks_a_node_that_calls_the_host_directly",
+            LOGS_NOT_SEARCHED,
+            "fleet/test_rights.py::test_host_refuses_what_is_above_its_max_role",
+            "fleet/test_rights.py::test_dead_host_at_observe_has_left_no_processes_and_takes_no_order",
+        ],
         "command a mesh that doesn't list the key": [
             OPERATOR_KEYS + "test_joining_a_colleagues_mesh_gives_the_colleague_nothing_in_a_later_mesh"
         ],
@@ -149,6 +139,11 @@ CANNOT: dict[str, dict[str, list[str]]] = {
         "read their logs, unless an operator's key is stored on the host": [
             "fleet/test_tickets.py::test_root_reads_only_its_own_host"
         ],
+        "Read or modify the connections that it relays": [
+            RELAYED_TRAFFIC,
+            "discovery/links/test_dialer.py::test_dial_where_another_key_answers_is_refused_by_name",
+        ],
+        "use your role in another mesh": [RELAY_GRANTS_NOTHING],
         "Admit a host": [
             "agent/chain/test_access_set.py::test_only_a_mesh_admin_admits",
             OPERATOR_KEYS + "test_join_refuses_an_inviter_whose_genesis_has_an_extra_key",
@@ -158,7 +153,7 @@ CANNOT: dict[str, dict[str, list[str]]] = {
             LIAR + "test_an_accusation_under_anothers_name_is_refused_and_counted",
         ],
     },
-    "A stolen folder": {
+    "A stolen host or laptop": {
         "Join the mesh": [STOLEN_HOST, STOLEN_KEY],
         "log in to a host in any role": [
             STOLEN_HOST,
@@ -191,27 +186,6 @@ CANNOT: dict[str, dict[str, list[str]]] = {
 }
 """The claims of each "Can't" cell, by the start of the row's first cell."""
 
-BLOCKED_BY_MAX_ROLE: dict[str, list[str]] = {
-    "Read its logs, processes and file names": [
-        MAX_ROLE_BLOCKS,
-        LOGS_NOT_SEARCHED,
-        "fleet/test_rights.py::test_dead_host_at_observe_has_left_no_processes_and_takes_no_order",
-    ],
-    "Make it probe any address (recorded in the audit log)": [
-        MAX_ROLE_BLOCKS,
-        "fleet/test_rights.py::test_limited_host_still_does_what_it_allows_and_passes_calls_on",
-    ],
-    "Read its settings": [MAX_ROLE_BLOCKS],
-    "List its open ports, and make it connect to them": [MAX_ROLE_BLOCKS],
-    "Connect to its sshd, which still requires a login": [MAX_ROLE_BLOCKS, RELAY_ONLY_TO_AGENTS],
-    "Preview an image update": [MAX_ROLE_BLOCKS],
-    "Read the output of commands and jobs": [
-        MAX_ROLE_BLOCKS,
-        "fleet/test_rights.py::test_host_refuses_what_is_above_its_max_role",
-    ],
-}
-"""The rows of the table "blocked by `max_role`", by their first cell."""
-
 
 def rows_under(last_heading: str) -> list[list[str]]:
     """Returns the cells of each row in the page's tables whose last column has this heading."""
@@ -238,15 +212,8 @@ def test_claims_cover_the_whole_cell(holder: str) -> None:
     assert re.findall(r"\b(?!or\b)\w+", rest) == [], "this claim has no entry"
 
 
-def test_each_row_that_max_role_blocks_has_an_entry() -> None:
-    assert [row[0] for row in rows_under("blocked by `max_role`")] == list(BLOCKED_BY_MAX_ROLE)
-
-
 def test_each_claim_names_tests_that_exist() -> None:
-    lists = [
-        *BLOCKED_BY_MAX_ROLE.values(),
-        *(tests for claims in CANNOT.values() for tests in claims.values()),
-    ]
+    lists = [tests for claims in CANNOT.values() for tests in claims.values()]
     assert all(lists)
     for test in sorted({test for tests in lists for test in tests}):
         file, _, name = test.partition("::")

@@ -206,7 +206,7 @@ def recover_without_backup(site: Site) -> None:
 
 
 def add_admin_as_root(site: Site) -> Machine:
-    """Follows "Replace a lost or stolen admin key" in the disaster recovery guide."""
+    """Follows "Replace a lost admin key" in the disaster recovery guide."""
     admin = site.new_laptop(
         site.choose([name for name in RECOVERERS if name not in map(str, site.machines)][:1])
     )
