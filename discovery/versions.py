@@ -10,6 +10,7 @@ from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING
 
 from discovery.errors import Refused
+from discovery.time_units import DAY_MS
 from discovery.wording import some_names
 
 if TYPE_CHECKING:
@@ -18,6 +19,11 @@ if TYPE_CHECKING:
 LEVEL = 8
 OLDEST_PEER_LEVEL = 7
 """Agents from this level on can run beside this version. Older ones are kept out of the mesh."""
+HEAD_START_MS = (LEVEL - 7) * 1000 * DAY_MS
+"""Time by which an agent backdates its start in the notifier election, to outrank the hosts that aren't upgraded yet.
+
+As the notifier, such a host would miss the alerts of the rules that it doesn't have, or resolve them as removed.
+"""
 
 
 def _level(node: Record | Mapping[str, object]) -> int:

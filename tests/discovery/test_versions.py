@@ -2,12 +2,23 @@
 
 from __future__ import annotations
 
+import time
+import tomllib
+
 import pytest
 
 from discovery import versions
 from discovery.errors import Refused
-from discovery.versions import LEVEL, OLDEST_PEER_LEVEL
+from discovery.versions import HEAD_START_MS, LEVEL, OLDEST_PEER_LEVEL
 from tests.discovery.test_member import record
+from tests.stored.releases import COMMITS, ROOT
+
+
+def test_each_minor_release_raises_the_level_and_so_the_head_start() -> None:
+    version = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
+    minor_releases = len({number.rpartition(".")[0] for number in (*COMMITS, version)})
+    assert (minor_releases, minor_releases - 1) == (LEVEL, OLDEST_PEER_LEVEL)
+    assert 0 < HEAD_START_MS < time.time() * 1000 / 2, "a backdated start must stay well after 1970"
 
 
 @pytest.mark.parametrize(

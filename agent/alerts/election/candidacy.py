@@ -23,8 +23,7 @@ from agent.process.system.steady_clock import steady_ms
 from discovery.gossip_pool import GossipPool
 from discovery.lifecycle import State
 from discovery.member import Member
-from discovery.time_units import DAY_MS
-from discovery.versions import runs_this_version
+from discovery.versions import HEAD_START_MS, runs_this_version
 
 logger = logging.getLogger(__name__)
 
@@ -32,12 +31,6 @@ logger = logging.getLogger(__name__)
 AGREE_S = 2.0
 """Seconds after a change of this node's capabilities in which the others may not have published theirs yet."""
 STEP_BACK_EVERY_S = 300.0
-HEAD_START_MS = 1000 * DAY_MS
-"""Time by which an agent backdates its start, so that it outranks the hosts that aren't upgraded yet.
-
-As the notifier, such a host would miss the alerts of the rules that it doesn't have, or resolve them as removed. Raise
-this in each release that changes the built-in rules.
-"""
 
 
 class Candidacy:

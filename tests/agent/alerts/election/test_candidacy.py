@@ -6,12 +6,12 @@ from unittest.mock import Mock
 
 import pytest
 
-from agent.alerts.election.candidacy import HEAD_START_MS, Candidacy
+from agent.alerts.election.candidacy import Candidacy
 from agent.alerts.election.notifier_election import DEFAULT, WRONG_CLOCK, Capabilities
 from agent.chain.replication.feed_server import ADMIN, ALERTS
 from agent.process.event_log import wall_ms
 from discovery.lifecycle import Cause, CauseCode, State
-from discovery.versions import LEVEL
+from discovery.versions import HEAD_START_MS, LEVEL
 from tests.agent.alerts.fake_cluster import Host, contact
 from tests.agent.alerts.one_sender import NO_ROUTE, rule
 from tests.agent.alerts.test_disk_alerts import disk
