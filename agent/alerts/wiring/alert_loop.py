@@ -31,7 +31,7 @@ from agent.alerts.records.notice_kinds import FIRING
 from agent.alerts.records.send_attempt import SendFailure
 from agent.alerts.route.notices import name_of
 from agent.alerts.route.receivers import Receiver
-from agent.alerts.track.clock_steps import SilenceTimes, move_alerts
+from agent.alerts.track.clock_steps import move_alerts
 from agent.alerts.track.durable_timers import DurableTimers
 from agent.alerts.track.timers import described_by
 from agent.alerts.track.tracker import METRICS_EVERY_S, PROBE_BEFORE_S, AlertTracker
@@ -42,7 +42,7 @@ from agent.core.api.lists import Row
 from agent.core.lists.problem import DEAD, MESH_LOST
 from agent.core.suggested_commands import command_in_mesh
 from agent.process.host_time import ClockStep
-from agent.process.system.steady_clock import CLOCK, steady_ms
+from agent.process.system.steady_clock import steady_ms
 from agent.process.tasks import Tasks
 from agent.process.ticker import longer_when_idle, next_tick_at
 from discovery.errors import QuarterdeckError
@@ -79,8 +79,7 @@ class AlertLoop:
         self._rows = rows
         self._remote_rows = remote_rows
         self.tracker = AlertTracker(local_node, alerts.known_alerts, peers, alerts.start_timeouts_s)
-        self._silence_times = SilenceTimes(CLOCK.from_system)
-        self.tracker.set_admin_state(self._silence_times.adjusted(alerts.admin_state))
+        self.tracker.set_admin_state(alerts.admin_state)
         self.delivery = Delivery(self.tracker, alerts.contacts.receivers_for, local_node.name)
         self._timer_store = timer_store
         self._durable_timers: DurableTimers | None = None
@@ -115,17 +114,15 @@ class AlertLoop:
 
     def admin_changed(self, state: AdminState) -> None:
         """Applies the current silences, acknowledgements and forgotten nodes."""
-        state = self._silence_times.adjusted(state)
         if state != self.tracker.state:
             self._polls.note_change(time.monotonic())
             self.wake()
         self.tracker.set_admin_state(state)
 
     def follow_clock(self, step: ClockStep) -> None:
-        """Moves the times of alerts and silences with a step of the steady clock."""
+        """Moves the times of alerts with a step of the steady clock."""
         move_alerts(self.tracker.timers, step)
-        self._silence_times.move(step)
-        self.admin_changed(self._alerts.admin_state)
+        self.wake()
 
     async def run(self) -> None:
         """Runs the alert pipeline whenever the loop is woken or a timer is due, until `close` is called."""

@@ -12,6 +12,8 @@ from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Protocol
 
+from msgspec.structs import replace
+
 from agent.alerts.deliver.pings import Pings
 from agent.alerts.election.candidacy import Candidacy
 from agent.alerts.election.notifier_election import DEFAULT, ELECTED, Capabilities
@@ -40,7 +42,7 @@ from agent.core.restrictions import READ_ONLY, Effect, refusal_reason
 from agent.core.rights import ADMIN
 from agent.mesh.federation.fanout import Fanout
 from agent.process.host_time import ClockStep
-from agent.process.system.steady_clock import steady_ms
+from agent.process.system.steady_clock import CLOCK, steady_ms
 from agent.process.tasks import Tasks
 from agent.process.ticker import longer_when_idle, tick
 from agent.programs.engine import Engine
@@ -71,6 +73,7 @@ LAST_DAEMONS_S = 1.5
 """Timeout for fetching the names of a dead node's daemons. The alert is sent even without the names."""
 ACKED_SHOWN = 8
 """Number of acked alerts that consoles name in every view."""
+SHIFTS_FACT = "silence shifts"
 
 
 class Loop(Protocol):
@@ -134,6 +137,8 @@ class AlertManager:
         self._pinged: list[str] = []
         self._has_reports = False
         self._acked: Mapping[str, Acked] = {}
+        self._shifts_ms: dict[int, int] = context.journal.get(SHIFTS_FACT, {}, kind=dict[int, int])
+        """How far each silence has moved with the steady clock, by its stored start, which is in a host's system time."""
         self._loop: Loop | None = None
         self._tasks = Tasks("alerts")
         self.store = AlertStore(chains, self.known_alerts, fanout, self._tasks, self._on_write_refused)
@@ -160,11 +165,27 @@ class AlertManager:
     def admin_changed(self, state: AdminState) -> None:
         """Applies the current contacts, silences, acknowledgements and forgotten nodes."""
         self._acked = state.acks
+        starts_ms = sorted(silence.at_ms for silence in state.silences.values())
+        self._set_shifts({ms: self._shifts_ms.get(ms, CLOCK.from_system(ms) - ms) for ms in starts_ms})
         if state.contacts != self._stored:
             self._stored = state.contacts
             self._update_rules()
         if self._loop is not None:
-            self._loop.admin_changed(state)
+            self._loop.admin_changed(self._in_steady_time(state))
+
+    def _set_shifts(self, shifts_ms: dict[int, int]) -> None:
+        if shifts_ms != self._shifts_ms:
+            self._shifts_ms = shifts_ms
+            self._context.journal.set(SHIFTS_FACT, shifts_ms)
+
+    def _in_steady_time(self, state: AdminState) -> AdminState:
+        if not any(self._shifts_ms.values()):
+            return state
+        silences = {}
+        for key, silence in state.silences.items():
+            by_ms = self._shifts_ms.get(silence.at_ms, 0)
+            silences[key] = replace(silence, at_ms=silence.at_ms + by_ms, until_ms=silence.until_ms + by_ms)
+        return replace(state, silences=silences)
 
     def _update_rules(self) -> None:
         """Recomputes the active rules from the spec and the contacts, and reruns the election if anything changed."""
@@ -233,8 +254,11 @@ class AlertManager:
             self._loop.wake()
 
     def follow_clock(self, step: ClockStep) -> None:
+        """Moves silences and alerts with a step of the steady clock, so that they keep their remaining time."""
+        self._set_shifts({ms: step.moved(ms + by_ms) - ms for ms, by_ms in self._shifts_ms.items()})
         if self._loop is not None:
             self._loop.follow_clock(step)
+            self._loop.admin_changed(self.admin_state)
 
     def chain_changed(self) -> None:
         """Reads new alert records and wakes the loop."""
@@ -502,8 +526,8 @@ class AlertManager:
 
     @property
     def admin_state(self) -> AdminState:
-        """The mesh's replicated admin state, which includes the operators' acknowledgements of alerts."""
-        return self._chains.admin.state()
+        """The mesh's replicated admin state, with its silences in steady time."""
+        return self._in_steady_time(self._chains.admin.state())
 
     def receivers(self, name: str) -> list[str]:
         """Returns the contacts, URLs and program that the rule `name` notifies; empty for an unknown rule."""

@@ -41,7 +41,7 @@ def test_daemons_of_a_dead_host_include_those_that_maintenance_had_stopped(tmp_p
         settings=SimpleNamespace(max_role="admin", restriction=""),
         home=SimpleNamespace(config=tmp_path),
         folder=SimpleNamespace(secrets=None),
-        journal=SimpleNamespace(get=lambda key, default=None: default),
+        journal=SimpleNamespace(get=lambda key, default=None, kind=None: default),
     )
     chains: Any = SimpleNamespace(replicas=replicas)
     nothing: Any = None

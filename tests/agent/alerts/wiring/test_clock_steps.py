@@ -39,13 +39,24 @@ async def follow_step(cluster, step_s):
     assert CLOCK.now_ms() == wall_ms()
 
 
+async def restart_all(cluster):
+    for host in cluster.hosts:
+        await host.die()
+    for host in cluster.hosts:
+        host.start_again()
+
+
+@pytest.mark.parametrize("restarts", [True, False])
 @virtual_time
-async def test_silence_ends_on_time(cluster, size, step_s):
+async def test_silence_ends_on_time(cluster, size, step_s, restarts):
     await cluster.start(DISK, size=size)
     cluster.administer(silences={"n1": Silence("n1", wall_ms() + 100_000, "ann", wall_ms())})
     cluster.rows["disks"] = [disk(1)]
     await follow_step(cluster, step_s)
+    if restarts:
+        await restart_all(cluster)
     assert await cluster.routes(50) == []
+    assert all(host.alerts.silences() for host in cluster.hosts)
     assert await cluster.routes(20) == ["n1 to a"]
 
 
