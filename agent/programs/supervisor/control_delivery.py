@@ -100,10 +100,9 @@ class ControlSender:
                 self._hook_task = asyncio.get_running_loop().create_task(self._run_hooks())
 
     def close(self) -> None:
+        """Stops sending datagrams. The hooks run to their end, because a drain stops the daemon as soon as they start."""
         if self._retry_timer is not None:
             self._retry_timer.cancel()
-        if self._hook_task is not None:
-            self._hook_task.cancel()
 
     def _send_datagrams(self) -> None:
         """Sends the queued datagrams. Retries for 5 s when the daemon's socket is full.

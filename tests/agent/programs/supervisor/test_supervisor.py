@@ -377,6 +377,21 @@ def test_control_hooks_run_as_signals_and_commands_in_order(tmp_path: Path) -> N
     asyncio.run(play())
 
 
+def test_drain_hook_finishes_although_the_daemon_has_already_exited(tmp_path: Path) -> None:
+    async def play() -> None:
+        script = f"until [ -e {tmp_path}/exited ]; do sleep 0.02; done; touch {tmp_path}/drained"
+        daemon = sh("exec sleep 600", control=ControlHooks(drain_start=["sh", "-c", script]))
+        async with supervised(tmp_path / "place", daemon) as harness:
+            await harness.supervisor.start("d")
+            harness.supervisor.send_control(DrainStart(5000))
+            await harness.supervisor.stop("d", 5000)
+            await harness.wait_for_event("exited_cleanly")
+            (tmp_path / "exited").touch()
+            await async_wait_until((tmp_path / "drained").exists, "the hook has finished")
+
+    asyncio.run(play())
+
+
 def test_run_id_is_read_while_a_process_executes_another_program() -> None:
     script = 'exec sh -c "$SCRIPT"'
     env = {"SCRIPT": script, RUN_MARK: "r1", "PATH": os.environ["PATH"]}
