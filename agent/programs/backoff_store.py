@@ -70,4 +70,5 @@ def _shifted(daemon: BackoffRestored, by_ms: int) -> BackoffRestored:
         until_ms=None if daemon.until_ms is None else daemon.until_ms + by_ms,
         crashes_ms=tuple(at_ms + by_ms for at_ms in daemon.crashes_ms),
         since_ms=daemon.since_ms + by_ms,
+        history=tuple((at_ms + by_ms, run_ms, reason) for at_ms, run_ms, reason in daemon.history),
     )

@@ -160,6 +160,7 @@ def test_guest_that_is_restarted_after_three_crashes_within_an_hour_is_failing(e
         assert not host.poll(every_s).is_unreliable
         host.crash()
         host.poll()
+        host.restart_agent()
         host.start()
     assert host.poll().is_unreliable == is_failing
     assert not host.poll(3600).is_unreliable

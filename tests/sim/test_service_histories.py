@@ -5,6 +5,7 @@ import time
 
 import pytest
 
+from agent.alerts.evaluate.view_rows import FIRST_CHECKS_S
 from agent.host.services.containers import container_exit_causes
 from agent.host.services.systemd.systemd_services import SystemdServices
 from agent.host.services.systemd.unit_ends import monotonic_us
@@ -160,6 +161,21 @@ def test_steady_crashes_raise_one_alert_that_an_operator_can_end(host, cure, ado
     play(host, scenario)
 
 
+@pytest.mark.parametrize("journalctl_s", [0.01, 4])
+@pytest.mark.slow_variants
+def test_restarted_agent_still_counts_the_crashes_of_a_unit(host, journalctl_s):
+    host.install(APP)
+    host.start(APP)
+    host.journalctl_s = journalctl_s
+    for _ in range(3):
+        host.clock.advance(600)
+        host.exit(APP, 2)
+        host.restart_automatically(APP)
+    host.clock.advance(300)
+    play(host, lambda: asyncio.sleep(FIRST_CHECKS_S))
+    assert host.failing[APP].reason.startswith("crashed 3 times")
+
+
 # --- timers
 
 
@@ -193,6 +209,19 @@ def test_idle_job_that_has_blocked_two_runs_alerts_until_it_ends(host, schedule,
         assert host.failing == {}
 
     play(host, scenario)
+
+
+def test_hung_job_and_stopped_timer_keep_their_alerts_when_the_agent_restarts(host):
+    host.install_job(JOB, "*-*-* *:*:00")
+    host.install_job("dump.service", "*-*-* 03:00:00")
+    host.units["dump.timer"] |= {"ActiveState": "inactive", "SubState": "dead"}
+    play(host, lambda: asyncio.sleep(20))
+    host.clock.advance(24 * HOUR_S)
+    host.start(JOB)
+    play(host, lambda: asyncio.sleep(175 + ALERT_S))
+    play(host, lambda: asyncio.sleep(ALERT_S))
+    assert alerted(host) == ["dump.timer", JOB]
+    assert host.failing.keys() == {"dump.timer", JOB}
 
 
 def test_job_that_waits_for_another_unit_hangs_too(host):

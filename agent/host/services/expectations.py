@@ -1,18 +1,19 @@
 """Remembers which services are expected to run, across agent restarts and reboots. Does no I/O of its own.
 
 The code that polls systemd, a container engine or a hypervisor (a source) passes in each service's observed state. It gets
-back a verdict for the services that are down: raise an alert, or only show a note. Only durations and boot ids are
-compared, so changing the system clock has no effect.
+back a verdict for the services that are down: raise an alert, or only show a note. Verdicts depend only on durations
+and boot ids, so changing the system clock has no effect on them.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Literal, NamedTuple
 
 import msgspec
 
+from agent.host.services.restart_loops import CRASHES_KEPT, Crash
 from agent.host.services.service import Service
 from discovery.time_units import HOUR_MS
 
@@ -29,6 +30,8 @@ STRANDED_GRACE_MS = 300_000
 RESUME_WITHIN_MS = HOUR_MS
 """Time after a stop within which a start makes a service expected again at once, as after an upgrade."""
 DOWN_SINCE_BOOT = "not running since the boot"
+CRASHES = "crashes"
+"""Source under which the recent crashes of containers and guests are stored. The journal has those of units."""
 
 Status = Literal["running", "pending", "ended", "stranded", "stopped", "noted", "released", "unknown"]
 """
@@ -94,6 +97,7 @@ class TrackedService(msgspec.Struct, frozen=True, omit_defaults=True):
     """
     seen_running_s: float = 0
     """Time on CLOCK_BOOTTIME, early in a guest's latest run, at which the guest was seen running; otherwise 0."""
+    crashes: tuple[Crash, ...] = ()
 
     @property
     def is_established(self) -> bool:
@@ -169,6 +173,22 @@ class Expectations:
             services[name] = TrackedService(state.boot, was_expected=True, stopped_us=stopped_us)
         self.replace(source, services)
 
+    def crashes(self, key: str) -> tuple[Crash, ...]:
+        """Returns the stored crashes of a container or guest, oldest first."""
+        state = self.remembered(CRASHES).get(key)
+        return state.crashes if state else ()
+
+    def set_crashes(self, key: str, crashes: Sequence[Crash]) -> None:
+        """Stores the crashes of a container or guest, and drops the series that ended an hour before its last crash."""
+        if not crashes and not self.crashes(key):
+            return
+        series = {name: state for name, state in self.remembered(CRASHES).items() if name != key}
+        if crashes:
+            since_ms = crashes[-1].at_ms - HOUR_MS
+            series = {name: state for name, state in series.items() if state.crashes[-1].at_ms > since_ms}
+            series[key] = TrackedService("", crashes=tuple(crashes[-CRASHES_KEPT:]))
+        self.replace(CRASHES, series)
+
     def forget(self, source: str) -> None:
         """Stops tracking all services of a service manager that was removed."""
         self.replace(source, {})
@@ -189,13 +209,13 @@ class Expectations:
     def _persistent_state(self) -> StoredExpectations:
         """Returns the part of the tracked state that is written to disk.
 
-        To save writes, a service that hasn't run long enough to be expected is omitted, unless it has a note or would
-        stay down after a reboot.
+        To save writes, a service that hasn't run long enough to be expected is omitted, unless it has a note or crashes,
+        or would stay down after a reboot.
         """
         persistent: StoredExpectations = {}
         for source, services in self._sources.items():
             for name, state in services.items():
-                if state.is_established or state.note or state.ends_at_boot:
+                if state.is_established or state.note or state.ends_at_boot or state.crashes:
                     persistent.setdefault(source, {})[name] = state
         return persistent
 

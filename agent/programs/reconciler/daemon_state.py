@@ -20,6 +20,7 @@ from agent.programs.reconciler.inputs import (
     Id,
 )
 from agent.programs.reconciler.state import Daemon, EngineState
+from discovery.time_units import HOUR_MS
 
 if TYPE_CHECKING:
     from agent.programs.reconciler.node_lifecycle import Transition
@@ -218,9 +219,12 @@ def export_backoffs(state: EngineState) -> list[BackoffRestored]:
             daemon.reason,
             daemon.crashed_version,
             daemon.backoff.full_disk,
+            daemon.crashes,
         )
         for key, daemon in state.daemons.items()
-        if daemon.backoff.until_ms is not None or daemon.backoff.crashes
+        if daemon.backoff.until_ms is not None
+        or daemon.backoff.crashes
+        or any(state.now_ms - at_ms < HOUR_MS for at_ms, _, _ in daemon.crashes)
     ]
 
 
@@ -231,6 +235,7 @@ def fold_restored_backoff(state: EngineState, event: BackoffRestored) -> Transit
     now_ms = state.now_ms
     backoff = daemon.backoff
     daemon.crashed_version = event.version
+    daemon.crashes = event.history
     backoff.restore(event.until_ms, event.looping, event.delay_ms, event.crashes_ms, now_ms, state.config)
     backoff.full_disk = event.full_disk
     if not daemon.running:

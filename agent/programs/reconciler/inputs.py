@@ -317,6 +317,8 @@ class BackoffRestored(Stamped, frozen=True, tag="backoff_restored"):
     version: str | None = None
     """The version that crashed; None if unknown."""
     full_disk: str = ""
+    history: tuple[tuple[int, int, str], ...] = ()
+    """The value of `Daemon.crashes`."""
 
 
 class PeerState(Stamped, frozen=True, tag="peer_state"):

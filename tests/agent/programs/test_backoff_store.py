@@ -65,7 +65,7 @@ def test_backoff_that_is_over_is_deleted_and_invalid_data_is_ignored(journal: Jo
     node, store = looping(), BackoffStore(journal, lambda: 5000, "boot")
     store.save(node.state)
     node.tick(400_000)
-    node.signal("web", "started").at(500_000).signal("web", "exited_cleanly")
+    node.signal("web", "started").at(4_000_000).signal("web", "exited_cleanly")
     store.save(node.state)
     assert journal.get(CRASHES) is None
     journal.set(CRASHES, {"boot": 7})

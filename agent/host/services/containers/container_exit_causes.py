@@ -25,7 +25,8 @@ from agent.host.services.containers.container_state import (
     parse_crashes,
     parse_time_ms,
 )
-from agent.host.services.restart_loops import CRASHES_KEPT, Crash, repeated_crashes, with_repeated_crashes
+from agent.host.services.expectations import Expectations
+from agent.host.services.restart_loops import repeated_crashes, with_repeated_crashes
 from agent.host.services.service import CRASH_SHOWN_MS, UNKNOWN_CRASH_REASON, Service
 from agent.process.event_log import wall_ms
 from agent.process.system.cause_line import LINES_READ, cause_line
@@ -64,8 +65,9 @@ class _Exit(NamedTuple):
 class ExitCauses:
     """Looks up why containers exited, and caches the results so that polling doesn't repeat the requests."""
 
-    def __init__(self, ends: ExitTracker) -> None:
+    def __init__(self, ends: ExitTracker, expectations: Expectations) -> None:
         self._ends = ends
+        self._expectations = expectations
         self._exits: dict[str, _Exit] = {}
         """Last unsuccessful exit of each container, by container id."""
         self._exits_without_events = BoundedDict[str, int]()
@@ -75,8 +77,6 @@ class ExitCauses:
         self._unverified_stops = BoundedDict[tuple[str, object], bool]()
         self._crashes: dict[str, str | None] = {}
         """Reason of the last readable exit of each restarted container; None for a clean exit."""
-        self._crash_series = BoundedDict[str, list[Crash]]()
-        """Recent crashes of each container since its last manual start, oldest first."""
         self._log_lines = BoundedDict[str, tuple[object, str | None]]()
         """Exit time and explanatory log line of each crashed container, by container id."""
         self._failed_first_starts = BoundedDict[str, bool]()
@@ -141,7 +141,7 @@ class ExitCauses:
         """
         started_ms = parse_time_ms(container.state.get("StartedAt")) or 0
         if not container.restarts:
-            self._crash_series.pop(container.id, None)
+            self._expectations.set_crashes(container.id, ())
         if not container.restarts or wall_ms() - started_ms > CRASH_SHOWN_MS:
             return None
         since_s = (since_ms or started_ms - CRASH_SHOWN_MS) / 1000
@@ -149,16 +149,14 @@ class ExitCauses:
         if events is not None:
             self._crashes[container.id] = crash_reason(events)
             # The earlier record of a crash wins, because later events may lack the start of its run.
-            known = self._crash_series.get(container.id, [])
+            known = self._expectations.crashes(container.id)
             by_time = {crash.at_ms: crash for crash in (*parse_crashes(events), *known)}
-            self._crash_series[container.id] = sorted(by_time.values())[
-                -min(container.restarts, CRASHES_KEPT) :
-            ]
+            self._expectations.set_crashes(container.id, sorted(by_time.values())[-container.restarts :])
         return self._crashes.get(container.id, UNKNOWN_CRASH_REASON)
 
     def with_repeated_crashes(self, container: Container, row: Service) -> Service:
         """Marks a container as failing if `recent_crash` has found repeated crashes."""
-        count = repeated_crashes(self._crash_series.get(container.id, ()), wall_ms())
+        count = repeated_crashes(self._expectations.crashes(container.id), wall_ms())
         return with_repeated_crashes(row, count, self._crashes.get(container.id))
 
     async def was_stopped(self, container: Container) -> bool:

@@ -125,7 +125,7 @@ class Containers:
         """True for each engine whose executable was found at its first response. An agent in a container finds none."""
         self._watched_ends = ends or ExitTracker()
         self._stopped_by = stopped_by
-        self.exit_causes = ExitCauses(self._watched_ends)
+        self.exit_causes = ExitCauses(self._watched_ends, self._expectations)
         self._needs_polling = False
         """True if an engine didn't respond to the last poll, or a container has a health check or crashed recently."""
         self.images: dict[str, str] = {}

@@ -46,11 +46,11 @@ class FailedBackups:
                 if guest_id in saved:
                     del failures[key]
                     self._recovered_s[name] = now.boottime_s
-            if backup.error and not backup.is_aborted:
-                name = f"{NAME}-{backup.guest_id}" if backup.guest_id else NAME
-                error = mask(Source.QUOTED_LOG, backup.error)
-                for guest_id in sorted(set(backup.failed).intersection(guest_ids)) or [backup.guest_id]:
-                    failures[f"{name}/{guest_id}"] = TrackedService(now.boot.id, True, missing=error)
+            name = f"{NAME}-{backup.guest_id}" if backup.guest_id else NAME
+            for guest_id, error in backup.failed.items():
+                # A job also fails for a deleted guest that it still lists.
+                key = f"{name}/{guest_id if guest_id in guest_ids else backup.guest_id}"
+                failures[key] = TrackedService(now.boot.id, True, missing=mask(Source.QUOTED_LOG, error))
 
         current = {key: each for key, each in failures.items() if key.partition("/")[2] in ("", *guest_ids)}
         self._expectations.replace(self._source, current)
@@ -94,7 +94,7 @@ class FailedBackups:
 
 def _saved_guests(backup: Backup, guest_ids: Collection[str]) -> Collection[str]:
     """Returns the ids whose failures a backup ends. A successful task with several guests also ends the empty id's."""
-    if backup.error:
+    if not backup.has_succeeded:
         return backup.saved
     if backup.guest_id:
         return [backup.guest_id]

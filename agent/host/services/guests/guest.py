@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Literal, Protocol, runtime_checkable
 
 import msgspec
@@ -68,19 +68,17 @@ class Guest(msgspec.Struct, frozen=True, kw_only=True):
     mem_bytes: int | None = None
 
 
-class Backup(msgspec.Struct, frozen=True, kw_only=True):
-    """Backup task that has ended."""
+class Backup(msgspec.Struct, frozen=True):
+    """Backup task that has ended. An aborted task has neither succeeded nor failed."""
 
     id: str
     guest_id: str
     """Empty if the task concerned several guests."""
-    error: str
-    """Empty if the task has succeeded."""
-    is_aborted: bool
+    has_succeeded: bool
     saved: Collection[str]
     """Ids of the guests that the task has backed up."""
-    failed: Collection[str]
-    """Ids of the guests whose backup has failed. Empty if the task failed as a whole."""
+    failed: Mapping[str, str]
+    """Error for each guest whose backup has failed. The key is `guest_id` if the task failed as a whole."""
 
 
 @runtime_checkable

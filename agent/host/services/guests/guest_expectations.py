@@ -17,7 +17,7 @@ from agent.host.services.expectations import (
     with_verdict,
 )
 from agent.host.services.guests.guest import Guest, Stop, StopCause
-from agent.host.services.restart_loops import CRASHES_KEPT, Crash, repeated_crashes, with_repeated_crashes
+from agent.host.services.restart_loops import Crash, repeated_crashes, with_repeated_crashes
 from agent.host.services.service import VERB_STATES, Service
 from discovery.time_units import DAY_S
 
@@ -65,7 +65,6 @@ class ExpectedGuests:
         self._steady_ids: list[str] | None = None
         """Ids of the watched guests, if all were running and expected at the last update. Saves work on an idle host."""
         self._evaluated_s = 0.0
-        self._crashes: dict[str, list[Crash]] = {}
         self._crash_counts: dict[str, int] = {}
         """Number of crashes of each guest that should alert because it crashes repeatedly."""
         self._seen_running: set[str] = set()
@@ -134,18 +133,17 @@ class ExpectedGuests:
 
     def _count_crashes(self, observations: Mapping[str, Observation], now: Moment) -> None:
         """Records the crashes that ended a run, because high availability may restart a guest before it alerts."""
-        now_ms = round(now.boottime_s * 1000)
-        series = {}
+        counts = {}
         for guest_id, tracked in self._expectations.remembered(self._source).items():
+            key = f"{self._source}/{guest_id}"
             status = observations[guest_id].status if guest_id in observations else "released"
-            crashes = [] if status in ("stopped", "released") else self._crashes.get(guest_id, [])
-            if status == "ended" and tracked.seen_running_s and tracked.boot == now.boot.id:
-                run_ms = now_ms - round(tracked.seen_running_s * 1000)
-                crashes = [*crashes, Crash(now_ms, run_ms, was_killed=True)][-CRASHES_KEPT:]
-            if crashes:
-                series[guest_id] = crashes
-        self._crashes = series
-        counts = {guest_id: repeated_crashes(crashes, now_ms) for guest_id, crashes in series.items()}
+            if status in ("stopped", "released"):
+                self._expectations.set_crashes(key, ())
+            elif status == "ended" and tracked.seen_running_s and tracked.boot == now.boot.id:
+                run_ms = round((now.boottime_s - tracked.seen_running_s) * 1000)
+                crash = Crash(now.wall_ms, run_ms, was_killed=True)
+                self._expectations.set_crashes(key, (*self._expectations.crashes(key), crash))
+            counts[guest_id] = repeated_crashes(self._expectations.crashes(key), now.wall_ms)
         self._crash_counts = {guest_id: count for guest_id, count in counts.items() if count}
 
     def _without_hung_operation(self, guest: Guest, now: Moment) -> Guest:

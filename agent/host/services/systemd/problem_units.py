@@ -85,8 +85,7 @@ class ProblemUnits:
 
     async def _restarted_units(self, manager: SystemdConnection) -> list[UnitRow]:
         """Returns the units that systemd has just restarted after a crash, or that crash repeatedly."""
-        reasons = await self.crashes.recent(manager)
-        self._repeated = self.crashes.repeated()
+        reasons, self._repeated = await self.crashes.read(manager)
         if not (reasons or self._reasons or self._repeated):
             return []
         units = await manager.services()

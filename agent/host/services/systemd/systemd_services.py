@@ -175,7 +175,8 @@ class SystemdServices:
     @property
     def is_due(self) -> bool:
         """True if the units should be polled although none has started or stopped."""
-        return any(watch.is_due for watch in self._watches.values())
+        is_incomplete = any(each.crashes.is_incomplete for each in self._problems.values())
+        return is_incomplete or any(watch.is_due for watch in self._watches.values())
 
     async def states(self) -> Report[Service]:
         """Lists only the names and states of loaded services, which takes one D-Bus call per systemd instance."""

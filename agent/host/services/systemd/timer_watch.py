@@ -7,7 +7,7 @@ import contextlib
 import logging
 from typing import NamedTuple
 
-from agent.host.services.expectations import Verdict
+from agent.host.services.expectations import Boot, Expectations, TrackedService, Verdict
 from agent.host.services.process_table import read_text
 from agent.host.services.systemd.systemd_dbus import MANAGER, ROOT, SystemdConnection, UnitRow
 from agent.host.services.systemd.unit_details import REPEATING, UNSET_US, has_unmet_condition, is_repeating
@@ -39,18 +39,19 @@ class _Run(NamedTuple):
     """An opaque value that changes whenever the job uses CPU time or does I/O."""
     active_us: int
     """Time at which `usage` was last seen to change."""
-    hang: str = ""
-    """Reason why the run counts as hung. It stays set until the run ends, so that the alert doesn't flap."""
 
 
 class TimerWatch:
-    """Watches the timers of one systemd instance."""
+    """Watches the timers of one systemd instance.
 
-    def __init__(self) -> None:
+    Hung jobs and stopped timers are stored in `expectations`, with the time at which the run or the stop began, so that a
+    restart of the agent resolves no alert.
+    """
+
+    def __init__(self, source: str, expectations: Expectations) -> None:
+        self._source = f"timers of {source}"
+        self._expectations = expectations
         self._runs: dict[str, _Run] = {}
-        self._stopped_us: dict[str, int] = {}
-        self.verdicts: dict[str, Verdict] = {}
-        """Verdict for each stopped timer, by name."""
 
     @property
     def has_running_jobs(self) -> bool:
@@ -58,40 +59,58 @@ class TimerWatch:
 
     def hung_jobs(self) -> dict[str, str]:
         """Returns the reason for each service whose run hangs, by name."""
-        return {name: run.hang for name, run in self._runs.items() if run.hang}
+        verdicts = self._expectations.verdicts(self._source)
+        return {name: verdict.reason for name, verdict in verdicts.items() if name.endswith(SUFFIX)}
 
-    async def poll(self, manager: SystemdConnection, now_us: int) -> None:
+    def stopped_timers(self) -> dict[str, Verdict]:
+        verdicts = self._expectations.verdicts(self._source)
+        return {name: verdict for name, verdict in verdicts.items() if not name.endswith(SUFFIX)}
+
+    async def poll(self, manager: SystemdConnection, boot: Boot, now_us: int) -> None:
+        stored = self._expectations.remembered(self._source)
+        before = {name: state for name, state in stored.items() if state.boot == boot.id}
+        states: dict[str, TrackedService] = {}
         runs: dict[str, _Run] = {}
-        stopped_us: dict[str, int] = {}
-        verdicts: dict[str, Verdict] = {}
+
+        async def read_job(timer: UnitRow) -> None:
+            (name,) = await manager.get_all(timer.path, "Timer.Unit")
+            run = await self._read_run(manager, timer, name, now_us)
+            if run is None:
+                return
+            runs[name] = run
+            if name in before and before[name].stopped_us == run.began_us:
+                states[name] = before[name]  # until the run ends, so that the alert doesn't flap
+            elif reason := await _hang_reason(manager, timer, run, now_us):
+                states[name] = TrackedService(boot.id, True, missing=reason, stopped_us=run.began_us)
+
+        async def read_stop(timer: UnitRow) -> None:
+            (stopped_us,) = await manager.get_all(timer.path, "Unit.InactiveEnterTimestampMonotonic")
+            if not stopped_us:  # the timer hasn't been started since the boot
+                stopped_us = before[timer.name].stopped_us if timer.name in before else now_us
+            is_overdue = (now_us - stopped_us) // 1000 >= STOPPED_MAX_MS and await _repeats(manager, timer)
+            missing = LONG_STOPPED if is_overdue else ""
+            states[timer.name] = TrackedService(
+                boot.id, missing=missing, note=TIMER_STOPPED, stopped_us=stopped_us
+            )
 
         async def read(timer: UnitRow) -> None:
             with log_and_ignore(logger, "reading a timer", Refused):
                 if timer.active != "inactive":
-                    name, run = await self._read_job(manager, timer, now_us)
-                    # A job can have several timers.
-                    if run is not None and (run.hang or name not in runs):
-                        runs[name] = run
+                    await read_job(timer)
                 elif await _should_be_active(manager, timer.path):
-                    (ended_us,) = await manager.get_all(timer.path, "Unit.InactiveEnterTimestampMonotonic")
-                    stopped_us[timer.name] = ended_us or self._stopped_us.get(timer.name, now_us)
-                    verdicts[timer.name] = await _stop_verdict(
-                        manager, timer, now_us - stopped_us[timer.name]
-                    )
+                    await read_stop(timer)
 
         # A timer is `running` for as long as its job runs.
         await asyncio.gather(*map(read, await manager.services("inactive", "running", suffixes=(".timer",))))
         self._runs = runs
-        self._stopped_us = stopped_us
-        self.verdicts = verdicts
+        self._expectations.replace(self._source, states)
 
-    async def _read_job(
-        self, manager: SystemdConnection, timer: UnitRow, now_us: int
-    ) -> tuple[str, _Run | None]:
-        """Returns the name of a timer's job, and its run if one is in progress."""
-        (name,) = await manager.get_all(timer.path, "Timer.Unit")
+    async def _read_run(
+        self, manager: SystemdConnection, timer: UnitRow, name: str, now_us: int
+    ) -> _Run | None:
+        """Returns the run of a timer's job; None if none is in progress."""
         if not name.endswith(SUFFIX):
-            return name, None
+            return None
         path = await manager.load_unit(name)
         sub, began_us, (job_id, _) = await manager.get_all(
             path, "Unit.SubState", "Unit.InactiveExitTimestampMonotonic", "Unit.Job"
@@ -101,15 +120,12 @@ class TimerWatch:
             (began_us,) = await manager.get_all(timer.path, "Unit.StateChangeTimestampMonotonic")
         is_running = began_us and (is_queued or sub.startswith(("condition", "start", "running")))
         if not is_running or not await runs_to_completion(manager, path):
-            return name, None
+            return None
 
         usage = await _read_usage(manager, name, path)
         run = self._runs.get(name)
-        if run is None or run.began_us != began_us:
-            run = _Run(began_us, usage, now_us)
-        elif run.usage != usage:
-            run = run._replace(usage=usage, active_us=now_us)
-        return name, run._replace(hang=run.hang or await _hang_reason(manager, timer, run, now_us))
+        is_idle = run is not None and run.began_us == began_us and run.usage == usage
+        return run if is_idle else _Run(began_us, usage, now_us)
 
 
 async def _hang_reason(manager: SystemdConnection, timer: UnitRow, run: _Run, now_us: int) -> str:
@@ -181,9 +197,5 @@ async def _should_be_active(manager: SystemdConnection, path: str) -> bool:
     return not await has_unmet_condition(manager, path)
 
 
-async def _stop_verdict(manager: SystemdConnection, timer: UnitRow, stopped_for_us: int) -> Verdict:
-    if stopped_for_us // 1000 >= STOPPED_MAX_MS:
-        schedules = await manager.get_all(timer.path, "Timer.TimersCalendar", "Timer.TimersMonotonic")
-        if is_repeating(*schedules):
-            return Verdict(is_missing=True, reason=LONG_STOPPED)
-    return Verdict(is_missing=False, reason=TIMER_STOPPED)
+async def _repeats(manager: SystemdConnection, timer: UnitRow) -> bool:
+    return is_repeating(*await manager.get_all(timer.path, "Timer.TimersCalendar", "Timer.TimersMonotonic"))

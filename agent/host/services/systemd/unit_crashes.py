@@ -76,51 +76,51 @@ class UnitCrashes:
 
     def __init__(self) -> None:
         self._starts: dict[tuple[str, int], _Restart | None] = {}
-        """The starts of the last minute, by (service, start time); None if the start was no automatic restart."""
-        self._restarted_ms: dict[str, int] = {}
-        """Time of each service's last start, if that was an automatic restart within the last hour."""
+        """The starts of the last hour, by (service, start time); None if the start was no automatic restart."""
         self._histories = Lookups[_History]()
+        self.is_incomplete = False
+        """True if the last poll didn't wait for the journal of a service."""
 
-    async def recent(self, manager: SystemdConnection) -> dict[str, str]:
-        """Returns the reason for each service that systemd restarted after a crash within the last minute."""
+    async def read(
+        self, manager: SystemdConnection
+    ) -> tuple[dict[str, str], dict[str, tuple[int, str | None]]]:
+        """Returns the services that have crashed, by name, in two maps.
+
+        The first has the reason for each service that systemd restarted after a crash within the last minute. The second
+        has (number of crashes, last reason) for each service that should alert because of repeated crashes.
+        """
         starts = await call_on_path("the folder of systemd's units", lambda: recent_starts(manager.bus))
         histories = await asyncio.gather(*(self._history_before(manager, *start) for start in starts))
         self._starts = {start: self._starts[start] for start in starts if start in self._starts}
-        self._restarted_ms = {
-            name: at_ms for name, at_ms in self._restarted_ms.items() if wall_ms() - at_ms < HOUR_MS
-        }
-        return {
-            name: history.reason
-            for (name, _), history in zip(starts, histories, strict=True)
-            if history.has_just_crashed and history.reason is not None
-        }
-
-    def repeated(self) -> dict[str, tuple[int, str | None]]:
-        """Returns (number of crashes, last reason) for each service that should alert because of repeated crashes."""
+        self.is_incomplete = any(self._histories.is_pending(name) for name, _ in starts)
+        reasons = {}
         repeated = {}
-        for name in self._restarted_ms:
-            history = self._histories.latest(name) or _History()
+        for (name, started_ms), history in zip(starts, histories, strict=True):
+            if history.has_just_crashed and history.reason is not None and _is_just_now(started_ms):
+                reasons[name] = history.reason
             if count := repeated_crashes(history.crashes, wall_ms()):
                 repeated[name] = count, history.reason
-        return repeated
+        return reasons, repeated
 
     def started(self) -> list[str]:
-        """Returns the names of the services that had started within the minute before the last poll."""
-        return [name for name, _ in self._starts]
+        """Returns the names of the services that started within the last minute, as of the last poll."""
+        return [name for name, started_ms in self._starts if _is_just_now(started_ms)]
 
     async def _history_before(self, manager: SystemdConnection, name: str, started_ms: int) -> _History:
         if (name, started_ms) not in self._starts:
             self._starts[name, started_ms] = await _read_restart(manager, name, started_ms)
         restart = self._starts[name, started_ms]
         if restart is None:
-            self._restarted_ms.pop(name, None)
             return _History()
-        self._restarted_ms[name] = started_ms
         history = await self._histories.get(
             name, started_ms, partial(_read_history, manager.bus, name, restart)
         )
         # A slow journal must not hide a crash loop, so assume that this exit was like the previous exit.
         return history or self._histories.latest(name) or _UNREAD
+
+
+def _is_just_now(at_ms: int) -> bool:
+    return abs(wall_ms() - at_ms) < CRASH_SHOWN_MS
 
 
 def _units_folder(*, own: bool) -> Path:
@@ -150,7 +150,7 @@ def _folder_of(bus: Bus) -> Path:
 
 
 def recent_starts(bus: Bus) -> list[tuple[str, int]]:
-    """Returns (name, start time in Unix ms) for each service that started within the last minute. Does blocking I/O.
+    """Returns (name, start time in Unix ms) for each service that started within the last hour. Does blocking I/O.
 
     systemd creates a symlink at each start. Reading these is much cheaper than a D-Bus call for every service.
     """
@@ -163,7 +163,7 @@ def recent_starts(bus: Bus) -> list[tuple[str, int]]:
             if kind == "invocation" and name.endswith(SUFFIX):
                 with contextlib.suppress(FileNotFoundError):
                     started_ms = link.stat(follow_symlinks=False).st_mtime_ns // 1_000_000
-                    if abs(now_ms - started_ms) < CRASH_SHOWN_MS:
+                    if abs(now_ms - started_ms) < HOUR_MS:
                         starts.append((name, started_ms))
     return starts
 

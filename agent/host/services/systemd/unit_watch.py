@@ -51,7 +51,7 @@ class UnitWatch:
         self._describer = describer
         self._loops = RestartLoops()
         self._looping: dict[str, Run] = {}
-        self._timers = TimerWatch()
+        self._timers = TimerWatch(source, expectations)
         self._sweep = Sweep[str]()
         self._lock = asyncio.Lock()
         self._due_us = inf
@@ -76,8 +76,7 @@ class UnitWatch:
         """
         async with self._lock:
             await self._poll(manager, started)
-            await self._timers.poll(manager, monotonic_us())
-        verdicts = self._timers.verdicts | self._expectations.verdicts(self._source)
+        verdicts = self._timers.stopped_timers() | self._expectations.verdicts(self._source)
         if with_notes:
             from agent.host.services.systemd.unit_notes import read_notes  # an idle agent doesn't need it
 
@@ -135,6 +134,7 @@ class UnitWatch:
 
         restarting = {unit.name for unit in listed if unit.sub != "running"}
         await self._find_loops(manager, {*started, *restarting, *self._loops.suspects()})
+        await self._timers.poll(manager, boot, monotonic_us())
 
     def _is_expected(self, name: str) -> bool:
         tracked = self._expectations.remembered(self._source).get(name)

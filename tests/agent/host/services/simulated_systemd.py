@@ -10,9 +10,11 @@ import time
 from collections import Counter
 from types import SimpleNamespace
 
+import msgspec
+
 from agent.host.changes import host_parts
 from agent.host.services import failed_services
-from agent.host.services.expectations import Expectations
+from agent.host.services.expectations import Expectations, StoredExpectations
 from agent.host.services.failed_services import FailedServices
 from agent.host.services.host_services import HostServices
 from agent.host.services.systemd import (
@@ -28,6 +30,7 @@ from agent.host.services.systemd.systemd_dbus import Bus, SystemdConnection
 from agent.host.services.systemd.unit_ends import monotonic_us
 from agent.process.event_log import wall_ms
 from discovery.errors import Refused
+from discovery.time_units import HOUR_MS
 from tests.agent.host.services.fake_systemd import FakeSystemd
 from tests.drills.bounds import FOR_S, LIST_S
 
@@ -102,7 +105,7 @@ class SimulatedSystemd(FakeSystemd):
         return (monotonic_us() - self._booted_us) // 1000
 
     def _recent_starts(self, bus):
-        return [(name, at_ms) for name, at_ms in self._starts.items() if wall_ms() - at_ms < 60_000]
+        return [(name, at_ms) for name, at_ms in self._starts.items() if wall_ms() - at_ms < HOUR_MS]
 
     # --- the agent
 
@@ -113,7 +116,7 @@ class SimulatedSystemd(FakeSystemd):
             daemons=list,
             adopted=lambda: self.adopted,
             stopped_by=lambda name: None,
-            expectations=Expectations(self._stored, lambda stored: setattr(self, "_stored", stored)),
+            expectations=Expectations(self._stored, self._store),
         )
         self.failed = FailedServices(self.services, is_reporter=lambda: True, on_change=lambda names: None)
         async with asyncio.TaskGroup() as group:
@@ -121,6 +124,9 @@ class SimulatedSystemd(FakeSystemd):
             yield
             for task in tasks:
                 task.cancel()
+
+    def _store(self, stored):
+        self._stored = msgspec.msgpack.decode(msgspec.msgpack.encode(stored), type=StoredExpectations)
 
     async def _evaluate_alerts(self):
         while True:

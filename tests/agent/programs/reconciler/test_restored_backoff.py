@@ -72,6 +72,15 @@ def test_crashes_under_the_last_process_count_and_the_delay_keeps_doubling() -> 
     assert node.tick(21_001) == [backoff("web", 321_000)]
 
 
+def test_crashes_after_long_runs_count_in_the_next_process() -> None:
+    node = SimulatedNode().want("web")
+    for at_ms in (200_000, 400_000):
+        node.at(at_ms - 180_000).signal("web", "started").at(at_ms).signal("web", "crashed")
+    node.at(401_000).signal("web", "started").at(600_000).signal("web", "exited_cleanly")
+    then = after(node, 700_000).want("web")
+    assert [at_ms for at_ms, _, _ in then.state.daemons["web"].crashes] == [200_000, 400_000]
+
+
 def test_definition_changed_between_two_processes_starts_without_history() -> None:
     then = after(looping(), 6000).publish(DaemonIntent("web", "run", version="mended"))
     assert then.tick(6500) == [start("web")]

@@ -47,8 +47,9 @@ _TASK = re.compile(
 )
 _BACKUP_STEP = re.compile(r"Starting Backup of VM (\d+)|INFO: stopping (?:virtual guest|vm)\b")
 _SAVED = re.compile(r"INFO: Finished Backup of VM (\d+)")
-_FAILED = re.compile(r"ERROR: Backup of VM (\d+) failed")
+_FAILED = re.compile(r"ERROR: Backup of VM (\d+) failed - (.*)")
 _ABORTED = re.compile(r"interrupted by signal|received interrupt")
+"""Errors of the signal handlers in Proxmox's PVE/API2/VZDump.pm and PVE/RESTEnvironment.pm."""
 BACKUP_LOG_MAX_BYTES = 8 << 20
 BULK = ""
 """Guest id of a task that concerns several guests."""
@@ -147,15 +148,13 @@ class TaskLog:
             text = read_tail(self._log_path(task), BACKUP_LOG_MAX_BYTES)
         except FileNotFoundError:
             text = ""
-        return Backup(
-            id=task.upid,
-            guest_id=task.guest_id,
-            error=task.error,
-            # Proxmox kills a task that is slow to abort, and only its log then shows the request.
-            is_aborted=bool(task.error and (_ABORTED.search(task.error) or _ABORTED.search(text))),
-            saved=set(_SAVED.findall(text)),
-            failed=set(_FAILED.findall(text)),
-        )
+        failed = {guest_id: error for guest_id, error in _FAILED.findall(text) if not _ABORTED.search(error)}
+        # Proxmox kills a task that is slow to abort, and only its log then shows the request.
+        is_aborted = _ABORTED.search(task.error) or _ABORTED.search(text)
+        if task.error and not failed and not is_aborted:
+            failed = {task.guest_id: task.error}
+        saved = set(_SAVED.findall(text))
+        return Backup(task.upid, task.guest_id, has_succeeded=not task.error, saved=saved, failed=failed)
 
     def has_subtasks(self, bulk: Task) -> bool:
         """Returns True if the log shows on which guests a bulk task has acted."""

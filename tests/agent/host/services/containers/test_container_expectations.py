@@ -169,8 +169,10 @@ def test_container_that_crashes_three_times_within_an_hour_alerts_until_it_stays
         host.engine.starts()
         if host.engine.restarts < 3:
             host.problems()
+            host.engine.past_events.clear()  # Docker keeps only 256
     for seconds in (30, 1100):
         wait(host, clock, seconds)
+        host.start_agent("first", host.boot[1] // 1000)
         problems = [(kind, reason.partition(":")[0]) for kind, reason in host.problems()]
         assert problems == [("alert", "crashed 3 times within an hour")] * alerts
     wait(host, clock, 100)

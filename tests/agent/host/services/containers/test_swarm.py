@@ -13,6 +13,7 @@ from agent.host.services.containers.container_inspection import Container
 from agent.host.services.containers.container_rows import ContainerDescriber
 from agent.host.services.containers.container_units import BootRules
 from agent.host.services.containers.swarm import TASK_NAME_LABEL, Swarm
+from agent.host.services.expectations import Expectations
 from agent.host.services.failing import FailingServices
 from agent.process.event_log import wall_ms
 from discovery.errors import Refused
@@ -40,7 +41,7 @@ class Cluster:
         self.tasks = []
         self.containers = []
         self.requests = []
-        self.swarm = Swarm(ExitCauses(ExitTracker()))
+        self.swarm = Swarm(ExitCauses(ExitTracker(), Expectations()))
         self.failing_services = FailingServices()
 
     async def get(self, path):

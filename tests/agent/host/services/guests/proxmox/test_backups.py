@@ -48,7 +48,7 @@ def test_failure_outlasts_reboots_and_the_task_log_until_a_backup_succeeds(host,
 def test_only_a_backup_of_the_missed_guest_is_a_recovery(host):
     back_up(host, status="job errors", saved=[101], failed=[100])
     back_up(host, saved=[101])
-    assert failures(host) == {"vzdump": "the backup of guest 100 failed: job errors"}
+    assert failures(host) == {"vzdump": "the backup of guest 100 failed: no space left on device"}
     back_up(host, "100")
     assert failures(host) == {}
 
@@ -68,7 +68,7 @@ def test_failure_before_the_first_start_is_ignored_but_not_one_during_a_restart(
     [
         ("interrupted by signal", ""),
         ("received interrupt", ""),
-        ("unexpected status", "ERROR: interrupted by signal\n"),
+        ("unexpected status", "ERROR: Backup of VM 100 failed - interrupted by signal\n"),
     ],
 )
 def test_aborted_task_is_neither_a_failure_nor_a_recovery(host, status, log):
@@ -77,6 +77,12 @@ def test_aborted_task_is_neither_a_failure_nor_a_recovery(host, status, log):
     back_up(host, "100", "job errors")
     back_up(host, "100", status, log=log)
     assert list(failures(host)) == ["vzdump-100"]
+
+
+def test_abort_hides_no_earlier_failure_of_its_task(host):
+    log = "ERROR: Backup of VM 101 failed - interrupted by signal\n"
+    back_up(host, status="interrupted by signal", failed=[100], log=log)
+    assert failures(host) == {"vzdump": "the backup of guest 100 failed: no space left on device"}
 
 
 def test_failure_ends_when_its_guest_leaves_the_host(host, guests):
