@@ -107,6 +107,7 @@ def test_gate_requires_every_unit_but_the_documented_exceptions(socket_folder, m
     generated_links.mkdir(parents=True)
     (generated_links / "postgresql@15-main.service").touch()
     monkeypatch.setattr("agent.host.services.systemd.unit_details.RUNTIME_FOLDER", socket_folder)
+    monkeypatch.setattr("agent.host.services.systemd.unit_sweep.BUDGET_S", 0)  # as on an overloaded host
 
     async def scenario(systemd):
         systemd.add("multi-user.target", **STATIC)

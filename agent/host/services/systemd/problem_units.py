@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import time
 from typing import NamedTuple
@@ -53,14 +54,22 @@ class ProblemUnits:
         """Reason of each unit's crash, until the unit has been up again for a minute."""
         self._repeated: dict[str, tuple[int, str | None]] = {}
 
-    async def rows(self, manager: SystemdConnection, *, is_unchanged: bool = False) -> list[Service]:
+    async def rows(
+        self, manager: SystemdConnection, *, is_unchanged: bool = False, in_full: bool = False
+    ) -> list[Service]:
         """Returns a row for each unit that has failed, waits for a restart, or was restarted after a crash.
 
         `is_unchanged` means that no unit has started or stopped since the last call, so old failures aren't read again.
+        `in_full` reads the details of every unit, however long that takes. A job's health gate depends on them.
         """
         failed = await manager.services(*FAILED_STATES, suffixes=(SUFFIX, *OTHER_SUFFIXES))
         restarted = await self._restarted_units(manager)
         units = list({unit.name: unit for unit in (*failed, *restarted)}.values())
+        if in_full:
+            described = await asyncio.gather(
+                *(self._describer.describe(manager, unit, None) for unit in units)
+            )
+            return [self.with_crashes(row) for row in described]
 
         known = self._descriptions  # changed in place, because a client's request may be adding to it too
         for unit in known.keys() - units:

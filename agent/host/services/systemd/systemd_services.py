@@ -124,9 +124,8 @@ class SystemdServices:
         wanted = {row.name for row in rows}
         if not rows:
             return []
-        rows = await self._with_failed_runs(
-            manager, await self._with_missing_units(manager, rows), has_all_failures=False
-        )
+        rows = await self._watch_of(manager).apply(manager, rows)
+        rows = await self._with_failed_runs(manager, rows, has_all_failures=False)
         return [row for row in rows if row.name in wanted]
 
     def _problems_of(self, manager: SystemdConnection) -> ProblemUnits:
@@ -157,20 +156,16 @@ class SystemdServices:
             await self._timer_runs[own].update(manager, rows, is_client_request=is_client_request)
         return self._timer_runs[own].apply(rows, self._adopted_names())
 
-    async def _with_missing_units(
-        self, manager: SystemdConnection, rows: list[Service], *, with_notes: bool = False
-    ) -> list[Service]:
-        """Returns `rows` plus the units with problems that systemd doesn't report as failures.
-
-        Examples are an unexpected exit and a restart loop. `with_notes` also looks for failed reloads.
-        """
+    def _watch_of(self, manager: SystemdConnection) -> UnitWatch:
         from agent.host.services.systemd.unit_watch import UnitWatch  # a host without systemd doesn't need it
 
         own = manager.bus.own
         if own not in self._watches:
-            self._watches[own] = UnitWatch(self._source(own=own), self._expectations, self._describer)
-        started = self._problems_of(manager).crashes.started()
-        return await self._watches[own].apply(manager, rows, started, with_notes=with_notes)
+            crashes = self._problems_of(manager).crashes
+            self._watches[own] = UnitWatch(
+                self._source(own=own), self._expectations, self._describer, crashes
+            )
+        return self._watches[own]
 
     @property
     def is_due(self) -> bool:
@@ -266,14 +261,15 @@ class SystemdServices:
     async def _list_failed(self, manager: SystemdConnection, is_unchanged: bool) -> list[Service]:
         """Lists the failed and recently crashed units of one systemd instance."""
         rows = await self._problems_of(manager).rows(manager, is_unchanged=is_unchanged)
-        rows = await self._with_failed_runs(manager, await self._with_missing_units(manager, rows))
+        rows = await self._watch_of(manager).apply(manager, rows)
+        rows = await self._with_failed_runs(manager, rows)
         return [row for row in rows if row.bad]
 
     async def _list_rows(self, manager: SystemdConnection, every: bool) -> list[Service]:
         adopted = self._adopted_names()
         loaded = {unit.name: unit for unit in await manager.services()}
         problems = self._problems_of(manager)
-        rows = [row for row in await problems.rows(manager) if row.name not in adopted]
+        rows = [row for row in await problems.rows(manager, in_full=every) if row.name not in adopted]
         described = {row.name for row in rows}
 
         async def describe(unit: UnitRow) -> Service:
@@ -287,7 +283,7 @@ class SystemdServices:
         rows += await asyncio.gather(*map(describe, filter(needs_details, loaded.values())))
         if every:
             rows = await with_installed_services(manager, rows, loaded)
-        rows = await self._with_missing_units(manager, rows, with_notes=True)
+        rows = await self._watch_of(manager).apply(manager, rows, with_notes=True, in_full=every)
         return await self._with_failed_runs(manager, rows, is_client_request=True)
 
     async def control(self, verb: str, name: str, own_unit: str | None, node: str) -> Outcome:

@@ -23,6 +23,7 @@ from agent.host.services.service import Service, State
 from agent.host.services.systemd.journalctl import with_message
 from agent.host.services.systemd.systemd_dbus import ROOT, SystemdConnection, UnitRow
 from agent.host.services.systemd.timer_watch import TimerWatch
+from agent.host.services.systemd.unit_crashes import UnitCrashes
 from agent.host.services.systemd.unit_ends import LONG_RESTART_DELAY_US, monotonic_us
 from agent.host.services.systemd.unit_lifetime import TEMPORARY_UNITS
 from agent.host.services.systemd.unit_rows import UnitDescriber
@@ -45,10 +46,13 @@ class UnitWatch:
     `source` is the name under which `expectations` tracks the instance.
     """
 
-    def __init__(self, source: str, expectations: Expectations, describer: UnitDescriber) -> None:
+    def __init__(
+        self, source: str, expectations: Expectations, describer: UnitDescriber, crashes: UnitCrashes
+    ) -> None:
         self._source = source
         self._expectations = expectations
         self._describer = describer
+        self._crashes = crashes
         self._loops = RestartLoops()
         self._looping: dict[str, Run] = {}
         self._timers = TimerWatch(source, expectations)
@@ -65,17 +69,17 @@ class UnitWatch:
         self,
         manager: SystemdConnection,
         rows: Iterable[Service],
-        started: Collection[str] = (),
         *,
         with_notes: bool = False,
+        in_full: bool = False,
     ) -> list[Service]:
         """Polls systemd, and returns `rows` plus the units with problems that systemd doesn't report as failures.
 
-        Examples are an unexpected exit and a restart loop. `started` names the services that started within the last
-        minute. `with_notes` also looks for failed reloads, which costs one request per unit.
+        Examples are an unexpected exit and a restart loop. `with_notes` also looks for failed reloads, which costs one
+        request per unit. Unless `in_full` is set, only REVISITS_MAX of the added units get their details.
         """
         async with self._lock:
-            await self._poll(manager, started)
+            await self._poll(manager)
         verdicts = self._timers.stopped_timers() | self._expectations.verdicts(self._source)
         if with_notes:
             from agent.host.services.systemd.unit_notes import read_notes  # an idle agent doesn't need it
@@ -91,7 +95,7 @@ class UnitWatch:
             if row.wanted_as is not None:
                 continue
             has_few_details = name not in rows_by_name or row.state == "stopped"
-            if has_few_details and described_count < REVISITS_MAX:
+            if has_few_details and (in_full or described_count < REVISITS_MAX):
                 described_count += 1
                 row = msgspec.structs.replace(await self._describe(manager, name), aliases=row.aliases)
             rows_by_name[name] = with_verdict(await self._with_loop(manager, row), verdicts.get(name))
@@ -117,7 +121,7 @@ class UnitWatch:
             row, reason=with_message(LOOP_REASON, message), bad=True, is_looping=True
         )
 
-    async def _poll(self, manager: SystemdConnection, started: Collection[str]) -> None:
+    async def _poll(self, manager: SystemdConnection) -> None:
         listed, boot = await asyncio.gather(
             manager.services("running", "auto-restart", "auto-restart-queued"), _read_boot(manager)
         )
@@ -133,7 +137,7 @@ class UnitWatch:
         self._schedule_next_poll(observations)
 
         restarting = {unit.name for unit in listed if unit.sub != "running"}
-        await self._find_loops(manager, {*started, *restarting, *self._loops.suspects()})
+        await self._find_loops(manager, {*self._crashes.started(), *restarting, *self._loops.suspects()})
         await self._timers.poll(manager, boot, monotonic_us())
 
     def _is_expected(self, name: str) -> bool:

@@ -1,6 +1,7 @@
-"""Seeded random lives of Proxmox guests: each crash of a guest with autostart alerts once, and nothing else alerts."""
+"""Seeded random lives of Proxmox guests: only a crash with autostart and a failed backup alert, each once."""
 
 import random
+import re
 
 import pytest
 
@@ -10,7 +11,7 @@ STEPS = 40
 
 
 class Lives:
-    """Plays operations in Proxmox's order of steps. `crashes` and `down` are what the agent should report."""
+    """Plays operations in Proxmox's order of steps. The agent should report `crashes`, `down` and `unsaved`."""
 
     def __init__(self, host, seed):
         self.host = host
@@ -21,6 +22,8 @@ class Lives:
         self.guests = [host.add(100), host.add(101, "lxc"), host.add(102), host.add(103, "lxc", onboot=0)]
         self.crashes = []
         self.down = set()
+        self.unsaved = set()
+        """Ids of this host's guests whose last finished backup has failed."""
         self.history = []
 
     def step(self):
@@ -39,7 +42,7 @@ class Lives:
                 self.migrate,
                 self.fail_stop,
             ]
-        action = self.random.choice([*actions, self.disturb])
+        action = self.random.choice([*actions, self.disturb, self.back_up_all])
         self.history.append(f"{action.__name__} {guest.id}")
         action(guest)
         self.host.run(self.random.choice([20, 30, 700, 5000]))
@@ -95,19 +98,41 @@ class Lives:
         """Makes a backup in stop mode, which restarts the guest without a task."""
         task = self.node.begin_task("vzdump", self.random.choice(["", guest.id]))
         self.node.configure(guest, lock="backup")
-        self.node.write_task_log(
-            task, f"INFO: Starting Backup of VM {guest.id}\nINFO: stopping virtual guest\n"
+        steps = (
+            f"Starting Backup of VM {guest.id}",
+            "stopping virtual guest",
+            f"Finished Backup of VM {guest.id}",
         )
+        self.node.write_task_log(task, "".join(f"INFO: {step}\n" for step in steps))
         self.node.shut_down(guest)
         self.pause()
         self.node.launch(guest)
         self.pause()
         self.node.configure(guest, lock=None)
         self.node.end_task(task)
+        self.unsaved.discard(guest.id)
+
+    def back_up_all(self, guest):
+        """Runs a job for several guests, in which this guest's backup fails or is aborted."""
+        if guest.node != NODE:
+            return
+        others = [each.id for each in self.guests if each.node == NODE and each is not guest]
+        saved = self.random.sample(others, self.random.randint(0, len(others)))
+        is_aborted = self.random.random() < 0.3
+        error = "interrupted by signal" if is_aborted else "no space left on device"
+        task = self.node.begin_task("vzdump")
+        log = "".join(f"INFO: Finished Backup of VM {id_} (00:00:07)\n" for id_ in saved)
+        self.node.write_task_log(task, f"{log}ERROR: Backup of VM {guest.id} failed - {error}\n")
+        self.pause()
+        self.node.end_task(task, error if is_aborted else "job errors")
+        self.unsaved.difference_update(saved)
+        if not is_aborted:
+            self.unsaved.add(guest.id)
 
     def crash_with_stale_lock(self, guest):
         """Crashes a guest whose backup was killed, and has left its lock behind."""
         self.node.end_task(self.node.begin_task("vzdump", guest.id), "unexpected status")
+        self.unsaved.add(guest.id)
         self.node.configure(guest, lock="backup")
         self.crash(guest)
         self.host.run(30)
@@ -123,6 +148,7 @@ class Lives:
         self.node.kill(guest)
         self.node.configure(guest, lock=None)
         self.node.end_task(task)
+        self.unsaved.discard(guest.id)
 
     def migrate(self, guest):
         task = self.node.begin_task("qmigrate" if guest.type == "qemu" else "vzmigrate", guest.id)
@@ -130,6 +156,7 @@ class Lives:
         self.node.kill(guest)
         self.pause()
         self.node.move(guest, "pve2")
+        self.unsaved.discard(guest.id)
         self.node.end_task(task)
 
     def migrate_back(self, guest):
@@ -160,6 +187,8 @@ def play(host, seed):
     for _ in range(STEPS):
         lives.step()
         assert (host.alerts, host.failed) == (lives.crashes, lives.down), ", ".join(lives.history)
+        reasons = " ".join(row.reason.partition(":")[0] for row in host.watch.backups.rows() if row.bad)
+        assert set(re.findall(r"10\d", reasons)) == lives.unsaved, ", ".join(lives.history)
 
 
 @pytest.mark.slow_variants
