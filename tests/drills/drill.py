@@ -27,7 +27,7 @@ EVENTS = ("unplanned reboot", "undo failed", "out of memory", "patch report")
 LATE_S = 60
 """How long after its bound a message is still awaited, to tell a late one from none."""
 END_S = 150
-"""The time from the cure to `over:`. Docker may wait a minute to restart a container, which counts as failed for another."""
+"""The time from the fix to `over:`. Docker may wait a minute to restart a container, which counts as failed for another."""
 AFTER_END_S = 15
 LOGGED_IN = "logged-in"
 SSH_FAILED = 255
@@ -69,17 +69,17 @@ class Drill:
     name: str
     do: Action = ()
     rings: Rings | None = None
-    cure: Action = ()
+    fix: Action = ()
     """Without one, no end is expected."""
     prepare: Action = ()
     """Comes first, before `spec` is applied and the hosts get slow."""
     spec: str = ""
     then: tuple[Action, Rings] | None = None
     """A second trouble beside the first, and its message. Without an action: a second message of the first trouble."""
-    after_cure: str = ""
-    """The title of an event that the cure may bring beside the end."""
+    after_fix: str = ""
+    """The title of an event that the fix may bring beside the end."""
     end_s: float = END_S
-    """The maximum time from the cure to `over:`."""
+    """The maximum time from the fix to `over:`."""
     lasts_s: int = 40
     """How long the trouble lasts after its message. A repetition or a false end has that long to show."""
     quiet_s: float = bound_s("service failed", CRASH_S)
@@ -187,9 +187,9 @@ class Run:
                 self._record("trouble")
             self._listen(drill.lasts_s)
             self._note_state()
-            self._await_ends(sum(rings.has_end for _, rings in troubles) if drill.cure else 0)
-            if drill.cure:
-                self._record("cured")
+            self._await_ends(sum(rings.has_end for _, rings in troubles) if drill.fix else 0)
+            if drill.fix:
+                self._record("fixed")
         unexpected = (each for each in self.outcome.messages if each not in self._expected)
         for title, count in Counter(each.title for each in unexpected).items():
             self.outcome.faults.append(f"unexpected: {title}" + f" ({count} times)" * (count > 1))
@@ -239,10 +239,10 @@ class Run:
             self.outcome.faults.append(f"the cause isn't named: {', '.join(words)}")
 
     def _await_ends(self, count: int) -> None:
-        """Cures the trouble, and waits for as many ends. An end that came before is unexpected."""
+        """Fixes the trouble, and waits for as many ends. An end that came before is unexpected."""
         self._fetch()
         before = len(self.outcome.messages)
-        self._step("cure", self._drill.cure)
+        self._step("fix", self._drill.fix)
 
         def ends() -> list[Message]:
             return [each for each in self.outcome.messages[before:] if each.is_end]
@@ -250,13 +250,13 @@ class Run:
         self._listen(self._drill.end_s, lambda: len(ends()) >= count)
         self._listen(AFTER_END_S)
         self._expected += ends()[:count]
-        if title := self._drill.after_cure:
+        if title := self._drill.after_fix:
             self._expected += [
                 each for each in self.outcome.messages[before:] if each.title.startswith(title)
             ][:1]
         if len(ends()) < count:
             self.outcome.faults.append(
-                f"{len(ends())} of {count} ends within {self._drill.end_s:g} s after the cure"
+                f"{len(ends())} of {count} ends within {self._drill.end_s:g} s after the fix"
             )
 
     def _listen(self, seconds: float, until: Callable[[], object] = lambda: False) -> None:

@@ -131,10 +131,10 @@ def hardware(name: str, cause: str, notice_s: float = ARRAY_S, *, is_worse: bool
 
 def stopped(kind: str) -> Drill:
     prepare = SOUND, f"mkfs.{kind} -q /dev/mapper/data", mounted(kind, "/dev/mapper/data"), WRITE
-    cure = "umount /mnt", SOUND, "fsck -y /dev/mapper/data || true; mount /mnt"
+    fix = "umount /mnt", SOUND, "fsck -y /dev/mapper/data || true; mount /mnt"
     rings = disk("/mnt, read-only", "stopped")
     return Drill(
-        f"{kind}-stopped", prepare=prepare, do=(BROKEN, WRITE), cure=cure, rings=rings, is_recorded=True
+        f"{kind}-stopped", prepare=prepare, do=(BROKEN, WRITE), fix=fix, rings=rings, is_recorded=True
     )
 
 
@@ -146,12 +146,12 @@ HOST = [
     Drill("panic", usually_on=OLD,
           do="sysctl kernel.panic=0; systemd-run --on-active=1 --timer-property=AccuracySec=1 "
                       "sh -c 'echo c >/proc/sysrq-trigger'",
-          cure=RESET, rings=HOST_DOWN),
+          fix=RESET, rings=HOST_DOWN),
     Drill("memory-hangs", usually_on=NEW,
           prepare="mkswap /dev/drive-c; swapon /dev/drive-c",
           do=(f"systemd-run --on-active=3 --timer-property=AccuracySec=1 {HOG.format(100)}", machine(QemuHost.throttle),
               await_silence),
-          cure=RESET, rings=Rings("host down", "host down, web-3", "no answer", 120)),
+          fix=RESET, rings=Rings("host down", "host down, web-3", "no answer", 120)),
     Drill("killed-for-memory", usually_on=OLD,
           do=f"{HOG.format(200)} || true",
           rings=Rings("out of memory", "out of memory, web-3", "python3", DISK_S)),
@@ -160,12 +160,12 @@ HOST = [
 STORAGE = [
     Drill("mount-gone-after-reboot", usually_on=NEW,
           prepare=(EXT4_ON_C, mounted("ext4", "LABEL=data")), do=boot_without("c"),
-          cure=(push("c"), "mount /mnt || findmnt /mnt"), rings=disk("/mnt, missing", "fstab, noauto", BOOT_WAIT_S + DISK_S),
+          fix=(push("c"), "mount /mnt || findmnt /mnt"), rings=disk("/mnt, missing", "fstab, noauto", BOOT_WAIT_S + DISK_S),
           is_recorded=True),
     Drill("disk-pulled", usually_on=OLD,
           prepare=(EXT4_ON_C, mounted("ext4", "LABEL=data"),
                                   "systemd-run --working-directory=/mnt sleep 9999"),
-          do=pull("c"), cure=("umount -l /mnt || true", push("c"), "mount /mnt || findmnt /mnt"),
+          do=pull("c"), fix=("umount -l /mnt || true", push("c"), "mount /mnt || findmnt /mnt"),
           rings=disk("/mnt, missing", "fstab", BOOT_WAIT_S + DISK_S), is_recorded=True),
     stopped("ext4"),
     stopped("xfs"),
@@ -175,10 +175,10 @@ STORAGE = [
     Drill("md-loses-members", prepare=(MIRROR, mounted("ext4", "LABEL=data"), shown("hardware web-3 --refresh", "md0")),
           do=(pull("c"), WRITE), rings=hardware("md0", "2 of 3"),
           then=((RENAME_MIRROR, pause(40), pull("d"), WRITE), hardware("md127", "1 of 3", is_worse=True)),
-          cure=(push("c"), push("d"), "mdadm /dev/md127 -r detached -a /dev/drive-[cd]; mdadm -W /dev/md127 || true"),
+          fix=(push("c"), push("d"), "mdadm /dev/md127 -r detached -a /dev/drive-[cd]; mdadm -W /dev/md127 || true"),
           is_recorded=True),
     Drill("btrfs-loses-disk", prepare=(BTRFS, mounted("btrfs", "/dev/drive-c"), shown("hardware web-3 --refresh", "data")),
-          do=(pull("d"), WRITE), cure=(push("d"), MEND_BTRFS), rings=hardware("pool data", "degraded"), is_recorded=True),
+          do=(pull("d"), WRITE), fix=(push("d"), MEND_BTRFS), rings=hardware("pool data", "degraded"), is_recorded=True),
     Drill("drive-gives-errors", prepare=(IDLE_EXT4_ON_A, shown("hardware web-3 --refresh", "Drill Disk")),
           do=(machine(QemuHost.break_drive, "a"), READ_A), rings=hardware("drive /dev/sd", "kernel, DRILL-A", LOG_S),
           is_recorded=True),
@@ -186,28 +186,28 @@ STORAGE = [
           prepare=(THIN_POOL, shown("disks web-3", "my-vg/pool")),
           do=FILL_GUEST.format(92), rings=disk("my-vg/pool", "92% used"),
           then=((s.acknowledge, FILL_GUEST.format(100)), disk("my-vg/pool", "100% used", is_worse=True)),
-          cure="lvextend -L 300M my-vg/pool", is_recorded=True),
+          fix="lvextend -L 300M my-vg/pool", is_recorded=True),
     Drill("group-loses-disk", usually_on=OLD,
           prepare=("vgcreate my-vg /dev/drive-[cd]; lvcreate -y -l 100%FREE -n guest my-vg",
                                        shown("hardware web-3 --refresh", "my-vg")),
-          do=pull("d"), cure=(push("d"), "vgchange --refresh my-vg"), rings=hardware("pool my-vg", "lacks"),
+          do=pull("d"), fix=(push("d"), "vgchange --refresh my-vg"), rings=hardware("pool my-vg", "lacks"),
           is_recorded=True),
     Drill("zfs-loses-members", prepare=(pool("-m /mnt tank raidz2", "abcd"),
                                         shown("hardware web-3 --refresh", "tank")),
           do=(pull("c"), WRITE), rings=hardware("pool tank", "degraded"),
           then=((pull("d"), WRITE), hardware("pool tank", "degraded", is_worse=True)),
-          cure=(push("c"), push("d"), "udevadm settle",
+          fix=(push("c"), push("d"), "udevadm settle",
                 f"zpool online tank {by_id('cd')}; zpool wait tank; zpool clear tank"), systems=WITH_ZFS, is_recorded=True),
     Drill("zfs-loses-data", prepare=(pool("tank", "c"), shown("hardware web-3 --refresh", "tank")),
           do=(SCRAMBLE_POOL, qd("hardware web-3 --refresh")), rings=hardware("pool tank", "checksum", POOL_S),
           systems=WITH_ZFS, is_recorded=True),
     Drill("zfs-dataset-full", prepare=(pool("tank", "c"), "zfs create -o quota=20M -o compression=off tank/backup",
                                        shown("disks web-3", "/tank/backup")),
-          do="dd if=/dev/zero of=/tank/backup/a bs=1M count=19; zpool sync", cure="rm /tank/backup/a",
+          do="dd if=/dev/zero of=/tank/backup/a bs=1M count=19; zpool sync", fix="rm /tank/backup/a",
           rings=disk("/tank/backup", "full, ignore_disks"), systems=WITH_ZFS, is_recorded=True),
     Drill("zfs-gone-after-reboot", prepare=(pool("tank", "c"), pool("other", "a"),
                                             shown("disks web-3", "/other")),
-          do=boot_without("c"), cure=(push("c"), "udevadm settle; zpool import tank"),
+          do=boot_without("c"), fix=(push("c"), "udevadm settle; zpool import tank"),
           rings=disk("/tank, missing", "zpool import", BOOT_WAIT_S + DISK_S), systems=WITH_ZFS, is_recorded=True),
 ]
 

@@ -219,6 +219,9 @@ def frequent_job(script: str) -> Action:
     )
 
 
+RUN_ALL_TIMERS = "systemctl start $(systemctl show --value -p Unit '*.timer')"
+
+
 def workers(count: int) -> Action:
     unit = write("/etc/systemd/system/worker@.service", "[Service]\nExecStart=sleep 99999\n")
     return unit, f"systemctl start $(seq -f worker@%g {count})"
@@ -301,6 +304,10 @@ COMPOSE_PROJECT = (
     f"{COMPOSE} up -d",
     shown("services web-3 --all", "app_app_1"),
 )
+START_AT_BOOT = (
+    f"systemctl enable docker; echo '    restart: always' >>/srv/app/docker-compose.yml; {COMPOSE} up -d"
+)
+UPDATE_IMAGE = f"touch /tmp/image/new; {NEW_IMAGE}; {COMPOSE} up -d"
 
 # Storage
 
