@@ -29,10 +29,12 @@ from agent.host.services.systemd.unit_lifetime import TEMPORARY_UNITS
 from agent.host.services.systemd.unit_rows import UnitDescriber
 from agent.host.services.systemd.unit_sweep import REVISITS_MAX, Sweep
 from agent.process.process_id import boot_id
+from discovery.error_log import log_and_ignore
 from discovery.errors import Refused
 
 logger = logging.getLogger(__name__)
 
+RELOAD_FAILED = "its last reload failed, so a restart may fail too"
 UNWATCHED_UNITS = (*TEMPORARY_UNITS, "quarterdeck")
 """Name patterns of units that are never expected to keep running.
 
@@ -82,10 +84,8 @@ class UnitWatch:
             await self._poll(manager)
         verdicts = self._timers.stopped_timers() | self._expectations.verdicts(self._source)
         if with_notes:
-            from agent.host.services.systemd.unit_notes import read_notes  # an idle agent doesn't need it
-
-            for name, note in (await read_notes(manager)).items():
-                verdicts.setdefault(name, Verdict(is_missing=False, reason=note))
+            for name in await _failed_reloads(manager):
+                verdicts.setdefault(name, Verdict(is_missing=False, reason=RELOAD_FAILED))
 
         rows_by_name = {row.name: row for row in rows}
         described_count = 0
@@ -100,8 +100,10 @@ class UnitWatch:
                 row = msgspec.structs.replace(await self._describe(manager, name), aliases=row.aliases)
             rows_by_name[name] = with_verdict(await self._with_loop(manager, row), verdicts.get(name))
         for name, reason in self._timers.hung_jobs().items():
-            row = rows_by_name.get(name) or Service(name=name, kind="unit", state="running")
-            rows_by_name[name] = _as_hung(row, reason)
+            row = rows_by_name.get(name) or Service(name=name, kind="unit", state="failed")
+            rows_by_name[name] = msgspec.structs.replace(
+                row, state="failed", health="unhealthy", reason=reason, bad=True, is_unreliable=True
+            )
         return list(rows_by_name.values())
 
     async def _describe(self, manager: SystemdConnection, name: str) -> Service:
@@ -239,10 +241,18 @@ class UnitWatch:
         )
 
 
-def _as_hung(row: Service, reason: str) -> Service:
-    return msgspec.structs.replace(
-        row, state="failed", health="unhealthy", reason=reason, bad=True, is_unreliable=True
-    )
+async def _failed_reloads(manager: SystemdConnection) -> list[str]:
+    """Returns the names of the running services whose last reload failed."""
+    names = []
+
+    async def read(unit: UnitRow) -> None:
+        with log_and_ignore(logger, "reading the result of a reload", Refused):
+            (result,) = await manager.get_all(unit.path, "Service.ReloadResult")
+            if result != "success":
+                names.append(unit.name)
+
+    await asyncio.gather(*map(read, await manager.services("active")))
+    return names
 
 
 async def _read_uptime_ms(manager: SystemdConnection, unit: UnitRow) -> int:
