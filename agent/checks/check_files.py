@@ -5,8 +5,7 @@ from __future__ import annotations
 import logging
 import shutil
 import zlib
-from collections.abc import Callable, Iterator
-from math import inf
+from collections.abc import Callable, Container, Iterator
 from pathlib import Path
 from typing import TypeVar
 
@@ -36,34 +35,44 @@ class CheckFiles:
 
     def __init__(self, folder: Path) -> None:
         self.problems: list[str] = []
-        """A message for each file that `read` found damaged."""
+        """A message for each file that `read` found damaged or missing."""
         self._folder = folder
         self._serial = 0
-        self._written: dict[str, float] = {WHOLE: 0, RECENT: 0}
+        self._written: dict[str, int] = {WHOLE: 0, RECENT: 0}
         """Sequence number of the snapshot that was last written to each file."""
         self._written_archives: dict[str, bytes] = {}
+        self._names: set[str] = set()
+        self._is_removed = False
 
-    def read(self) -> Iterator[Stored]:
-        """Yields the saved check data: the full snapshot, and then the recent changes. Skips unreadable files."""
-        archives = self._decode(ARCHIVE, dict[str, bytes]) or {}
-        whole = self._decode(WHOLE, Stored)
+    def names(self) -> list[str]:
+        """Returns the names of the files that were read or written."""
+        return [] if self._is_removed else sorted(self._names)
+
+    def read(self, expected: Container[str] = ()) -> Iterator[Stored]:
+        """Yields the saved check data: the full snapshot, and then the recent changes. Skips unreadable files.
+
+        `expected` has the `names` of the previous process.
+        """
+        archives = self._decode(ARCHIVE, dict[str, bytes], expected) or {}
+        whole = self._decode(WHOLE, Stored, expected)
         if whole is None and archives:
             # One damaged file must not take the archives with it.
             whole = Stored({name: History(stamp=0, known_ms=0) for name in archives})
-        for stored in filter(None, (whole, self._decode(RECENT, Stored))):
+        for stored in filter(None, (whole, self._decode(RECENT, Stored, expected))):
             for name, history in stored.histories.items():
                 history.archive = archives.get(name, b"")
             yield stored
 
-    def _decode(self, name: str, content_type: type[Content]) -> Content | None:
+    def _decode(self, name: str, content_type: type[Content], expected: Container[str]) -> Content | None:
         try:
             content = zlib.decompress((self._folder / name).read_bytes())
+            self._names.add(name)
             return msgspec.msgpack.decode(content, type=content_type)
         except (OSError, zlib.error, ValueError, msgspec.MsgspecError) as error:
             logger.debug("can't read the check file %s: %r", name, error)
-            if not isinstance(error, FileNotFoundError):
+            if name in expected or not isinstance(error, FileNotFoundError):
                 self.problems.append(
-                    f"{self._folder / name}: damaged; its uptime and heartbeats can only be restored from other hosts"
+                    f"{self._folder / name}: damaged or missing; only other hosts can restore its uptime and heartbeats"
                 )
             return None
 
@@ -94,7 +103,7 @@ class CheckFiles:
         content = msgspec.msgpack.encode(replace(stored, histories=histories))
 
         def write() -> None:
-            if serial <= self._written[name]:
+            if self._is_removed or serial <= self._written[name]:
                 return
             self._write_compressed(name, content)
             self._written[name] = serial
@@ -111,12 +120,9 @@ class CheckFiles:
     def _write_compressed(self, name: str, content: bytes) -> None:
         self._folder.mkdir(exist_ok=True, mode=0o700)
         write_file(self._folder / name, zlib.compress(content, 1), durable=True)
+        self._names.add(name)
 
     def remove(self) -> None:
         """Deletes the saved check data in the background, and disables further writes."""
-
-        def delete() -> None:
-            self._written = dict.fromkeys(self._written, inf)
-            shutil.rmtree(self._folder, ignore_errors=True)
-
-        write_later(self, delete)
+        self._is_removed = True
+        write_later(self, lambda: shutil.rmtree(self._folder, ignore_errors=True))

@@ -7,15 +7,15 @@ import asyncio
 import ipaddress
 import logging
 import time
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from math import inf
 from typing import TYPE_CHECKING
 
 import msgspec
 
-from agent.checks.aggregator import Now
 from agent.checks.check_files import RECENT, WHOLE, CheckFiles
 from agent.checks.check_node import CheckNode, Stored
+from agent.checks.check_status import Now
 from agent.checks.outbox import Outbox, Update
 from agent.checks.probers import Host, Target, is_within
 from agent.checks.reports import Runs
@@ -28,6 +28,7 @@ from agent.mesh.federation.fanout import Fanout
 from agent.mesh.inventory.inventory import Inventory
 from agent.mesh.network.clock_skew import has_wrong_clock
 from agent.process.host_time import ClockStep
+from agent.process.system.disk_threads import writes_done
 from agent.process.system.interfaces import interface_networks
 from agent.process.system.steady_clock import CLOCK, steady_ms
 from agent.process.tasks import Tasks
@@ -42,6 +43,7 @@ from discovery.swim import Swim
 
 if TYPE_CHECKING:
     from agent.checks.command_tasks import CommandTasks
+    from agent.host.services.host_services import HostServices
 
 logger = logging.getLogger(__name__)
 
@@ -67,6 +69,8 @@ WHOLE_FIRST_S = 60.0
 WHOLE_EVERY_S = 1800.0
 RECENT_EVERY_S = 10.0
 """Minimum time between two disk writes caused by state changes or by other hosts' job runs."""
+FILES_FACT = "check files"
+"""Journal key of the names of the written files, by which the next process notices a deleted one."""
 
 
 def now() -> Now:
@@ -83,10 +87,9 @@ class CheckLoop:
         inventory: Inventory,
         fanout: Fanout,
         lacks_secrets: Callable[[int], bool],
-        is_published: Callable[[int], Awaitable[bool]],
+        services: HostServices,
     ) -> None:
-        """`is_published(port)` returns True if a container of this host publishes the port."""
-        self._is_published = is_published
+        self._services = services
         self._lacks_secrets = lacks_secrets
         self._context = context
         self._swim = swim
@@ -110,7 +113,7 @@ class CheckLoop:
         self._whole_due_s = inf
         self._recent_from_s = -inf
         self._recent_changes = 0
-        for stored in self.files.read():
+        for stored in self.files.read(context.journal.get(FILES_FACT, [], list[str])):
             self.node.restore(stored, now())
         context.journal.problems += self.files.problems
         self._tasks.keep_running(self._run)
@@ -169,6 +172,16 @@ class CheckLoop:
             self.write_all()
         else:
             self.files.remove()
+            self._note_files()
+
+    async def save(self) -> None:
+        """Saves all data, and waits until it is on disk."""
+        self.write_all()
+        await writes_done()
+        self._note_files()
+
+    def _note_files(self) -> None:
+        self._context.journal.set(FILES_FACT, self.files.names())
 
     def write_all(self) -> None:
         self._whole_due_s = time.monotonic() + WHOLE_EVERY_S
@@ -196,6 +209,7 @@ class CheckLoop:
 
     def _write_due(self, now_s: float) -> float:
         """Saves check data if a write is due, and returns the time of the next write."""
+        self._note_files()
         if self._whole_due_s <= now_s:
             self.write_all()
         if self.node.has_unsaved_runs or self._recent_changes != self.node.aggregator.changes:
@@ -225,6 +239,7 @@ class CheckLoop:
         node = self.node
         moment = now()
         node.has_wrong_clock = has_wrong_clock(self._swim, self._context.start_ms, moment.s - self._started_s)
+        node.aggregator.doubted_boot_ms = CLOCK.doubted_boot_ms()
         if moment.s > self._next_s + STALL_S:
             logger.debug("stalled for %.1f s; waiting for missed reports", moment.s - self._next_s)
             node.aggregator.start_settling(moment, is_gap=True)
@@ -332,6 +347,10 @@ class CheckLoop:
             detail = "the container that publishes this port doesn't accept connections"
             return msgspec.structs.replace(result, result="refused", detail=detail, no_connection=True)
         return result
+
+    async def _is_published(self, port: int) -> bool:
+        containers, _ = await self._services.published_containers()
+        return any(port in container.published_ports for container in containers)
 
     async def _probe_due(self, target: Target) -> None:
         result = ProbeResult(result="unable", detail="an error in the agent; see `qd failures`")

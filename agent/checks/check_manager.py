@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import TYPE_CHECKING, Protocol
 
 import msgspec
@@ -31,7 +31,6 @@ from agent.core.ops.endpoint import is_loopback_host, parse_check_url
 from agent.mesh.federation.fanout import Fanout
 from agent.mesh.inventory.inventory import Inventory
 from agent.process.host_time import ClockStep
-from agent.process.system.disk_threads import writes_done
 from agent.process.tasks import Tasks
 from agent.spec.selector import read_selector
 from agent.spec.spec_file import CheckSpec, FleetSpec
@@ -43,14 +42,12 @@ from discovery.swim import Swim
 
 if TYPE_CHECKING:
     from agent.chain.admin.admin_state import Acked
+    from agent.checks.check_loop import CheckLoop
     from agent.checks.check_methods import CheckMethods
     from agent.checks.heartbeat_inbox import HeartbeatInbox
     from agent.checks.own_commands import OwnCommands
     from agent.checks.ping_inbox import PingInbox
     from agent.checks.reports import Runs
-    from agent.host.services.containers.container_inspection import Container
-
-    PublishedContainers = Callable[[], Awaitable[tuple[list[Container], Sequence[UnreadSource]]]]
 
 logger = logging.getLogger(__name__)
 
@@ -77,10 +74,9 @@ class CheckManager:
         swim: Swim,
         inventory: Inventory,
         fanout: Fanout,
-        lacks_secrets: Callable[[int], bool],
-        published_containers: PublishedContainers,
+        make_loop: Callable[[], CheckLoop],
     ) -> None:
-        self._lacks_secrets = lacks_secrets
+        self._make_loop = make_loop
         self.ports: set[int] = set()
         """The port numbers in the URLs of all checks, regardless of host."""
         self.pings: PingInbox | None = None
@@ -89,7 +85,6 @@ class CheckManager:
         self._swim = swim
         self._inventory = inventory
         self._fanout = fanout
-        self._published_containers = published_containers
         self._checks: dict[str, CheckSpec] = {}
         self._running: CheckMethods | None = None
         self._inbox: HeartbeatInbox | None = None
@@ -102,18 +97,9 @@ class CheckManager:
             return
         logger.debug("applying a spec with %s checks", len(checks))
         if checks and self._running is None:
-            from agent.checks.check_loop import CheckLoop
             from agent.checks.check_methods import CheckMethods
 
-            loop = CheckLoop(
-                self._context,
-                self._swim,
-                self._inventory,
-                self._fanout,
-                self._lacks_secrets,
-                self._is_published,
-            )
-            self._running = CheckMethods(loop, self._fanout)
+            self._running = CheckMethods(self._make_loop(), self._fanout)
         if self._running is not None and checks:
             self._running.loop.set_checks(spec.check)
         elif self._running is not None:  # the last check was removed
@@ -128,10 +114,6 @@ class CheckManager:
         )
         self._follow_heartbeats()
         self._follow_tokens()
-
-    async def _is_published(self, port: int) -> bool:
-        containers, _ = await self._published_containers()
-        return any(port in container.published_ports for container in containers)
 
     def _follow_heartbeats(self) -> None:
         """Starts or stops the receiver for `qd heartbeat`, which runs while this node is a host and the spec has a
@@ -195,8 +177,7 @@ class CheckManager:
             await self._inbox.close()
         if self._running is not None:
             await self._running.loop.close()
-            self._running.loop.write_all()
-            await writes_done()
+            await self._running.loop.save()
         await self._tasks.close()
 
     # --- heartbeats of this host

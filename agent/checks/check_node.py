@@ -13,8 +13,9 @@ from typing import TYPE_CHECKING, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from agent.checks.aggregator import SETTLE_S, SWEEP_S, Aggregator, Now, TimedResult
+from agent.checks.aggregator import SETTLE_S, SWEEP_S, Aggregator
 from agent.checks.check_rows import check_rows
+from agent.checks.check_status import Now, TimedResult
 from agent.checks.heartbeat_hosts import with_streak
 from agent.checks.history import History
 from agent.checks.host_outages import HostOutages

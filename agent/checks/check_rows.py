@@ -8,7 +8,8 @@ from functools import cache, partial
 
 from msgspec.structs import replace
 
-from agent.checks.aggregator import WAITING, Aggregator, CheckStatus, Now
+from agent.checks.aggregator import Aggregator
+from agent.checks.check_status import WAITING, CheckStatus, Now
 from agent.checks.heartbeat_rows import recent_failure, with_failure, with_ping_host
 from agent.checks.probers import Host
 from agent.core.lists.checks import (

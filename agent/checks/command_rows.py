@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 
-from agent.checks.aggregator import CheckStatus, Now
+from agent.checks.check_status import CheckStatus, Now
 from agent.checks.command_verdict import HostState
 from agent.checks.probers import Host, Roster
 from agent.core.lists.checks import DOWN, UNKNOWN, CheckHost, HostResult, ListedCheck

@@ -6,7 +6,8 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 
-from agent.checks.aggregator import Aggregator, CheckStatus, Now
+from agent.checks.aggregator import Aggregator
+from agent.checks.check_status import CheckStatus, Now
 from agent.checks.pauses import pause_at
 from agent.checks.probers import Host
 from agent.checks.reports import FailedRun

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from math import inf
 
-from agent.checks.aggregator import SETTLE_S, Aggregator, CheckStatus, Now, TimedResult
+from agent.checks.aggregator import SETTLE_S, Aggregator
+from agent.checks.check_status import CheckStatus, Now, TimedResult
 from agent.checks.heartbeat_verdict import next_ping_deadline_ms
 from agent.checks.probers import Host, Roster
 from agent.core.lists.checks import CONNECT, DOWN, NAME

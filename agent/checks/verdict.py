@@ -5,9 +5,13 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Container, Iterable, Sequence
 
+from agent.checks.check_status import WAITING, CheckStatus, Now, TimedResult, median
+from agent.checks.history import CONCLUSIVE_STATES
+from agent.checks.probers import Roster, Target
 from agent.checks.reports import Probed, Verdict
 from agent.core.lists.checks import DOWN, PARTIAL, PENDING, UNKNOWN, UP
 from agent.spec.check_rules import FAILURES
+from agent.spec.secret_rights import may_use_secrets
 from discovery.wording import some_names
 
 FRESH_PERIODS = 3
@@ -16,6 +20,172 @@ NAMED = 3
 """Maximum number of hosts or addresses named in the reason for a check's state."""
 NamedResult = tuple[str, Probed]
 """The name of a probing host, and that host's result."""
+
+
+def evaluate_probes(
+    status: CheckStatus,
+    target: Target,
+    roster: Roster,
+    results: Iterable[TimedResult],
+    settled_s: float,
+    now: Now,
+) -> Verdict:
+    """Returns the state of a URL check from each host's latest result, and updates its status.
+
+    Until the monotonic time `settled_s`, reports may still be missing.
+    """
+    max_age_s = FRESH_PERIODS * target.every_s
+    fresh = [
+        timed
+        for timed in results
+        if timed.result.stamp == target.stamp
+        and now.s < timed.at_s + max_age_s
+        and timed.host in roster.hosts
+    ]
+    status.results, is_complete = _select_results(status, target, fresh)
+    for timed in status.results:
+        status.due_s = min(status.due_s, timed.at_s + max_age_s)  # when this result expires
+    _update_metrics(status)
+    _update_reachability(status, roster, now)
+
+    has_all_reports = is_complete and status.is_planned
+    if now.s < settled_s and not has_all_reports:
+        # A subset of the results could fire or resolve an alert by mistake.
+        if status.verdict.state in CONCLUSIVE_STATES:
+            return status.verdict
+        # An empty `history.state` means that no state has been recorded for the check yet.
+        return Verdict(UNKNOWN, WAITING) if status.history.state else Verdict(PENDING)
+
+    if status.results:
+        verdict = _evaluate_fresh(status, roster, target)
+    else:
+        verdict = _without_results(status, roster, max_age_s, now)
+    _follow_outage(status, roster, target, verdict.state)
+    # Hosts that saw the check fail and have sent no new result leave a recovery unconfirmed.
+    if status.awaited:
+        names = some_names(sorted(roster.hosts[key].name for key in status.awaited))
+        parts = verdict.reason, f"no new result from {names}, where it last failed"
+        verdict = verdict._replace(reason="; ".join(filter(None, parts)))
+    return verdict._replace(hosts=verdict.hosts or status.owners)
+
+
+def _evaluate_fresh(status: CheckStatus, roster: Roster, target: Target) -> Verdict:
+    """Returns the state of a URL check that has fresh results, and records which hosts have reached the target."""
+    hosts = roster.hosts
+    history = status.history
+    results = [(hosts[timed.host].name, timed.result) for timed in status.results]
+    if target.is_per_host:
+        failing = {timed.host for timed in status.results if timed.result.counts and timed.result.is_failing}
+        return evaluate_each_host(results)._replace(hosts=tuple(sorted(failing.intersection(status.owners))))
+    history.reached |= status.good_hosts
+    return evaluate_results(
+        results,
+        # `history.failed` has the hosts that saw the current outage, and is cleared once recovery is confirmed.
+        was_down=history.state == DOWN or bool(history.failed),
+        by_name=target.is_name and not target.endpoint.is_dns_query,
+        never_reached={
+            hosts[timed.host].name for timed in status.results if timed.host not in history.reached
+        },
+    )
+
+
+def _select_results(
+    status: CheckStatus, target: Target, fresh: list[TimedResult]
+) -> tuple[list[TimedResult], bool]:
+    """Returns the probe results that decide a check's state, and True if every chosen host has sent a result."""
+    chosen = [timed for timed in fresh if timed.host in status.probers]
+    is_complete = len(chosen) == len(status.probers)
+    is_warming_up = any(timed.result.is_first for timed in chosen)
+    if chosen and (target.is_per_host or (is_complete and not is_warming_up)):
+        return chosen, is_complete
+    # During a handover the previous probers still count, so that the state doesn't flap.
+    return fresh, is_complete
+
+
+def _update_reachability(status: CheckStatus, roster: Roster, now: Now) -> None:
+    """Records whether a failing target still responds or refuses connections, and since when."""
+    answers = [
+        timed.result.answer
+        for timed in status.results
+        if timed.result.counts and roster.hosts[timed.host].present
+    ]
+    answer = min(filter(None, answers), default="")  # ANSWERED sorts before REFUSED
+    if answer != status.answer:
+        status.answer = answer
+        status.answer_s = now.s
+
+
+def _follow_outage(status: CheckStatus, roster: Roster, target: Target, state: str) -> None:
+    """Tracks in `history.failed` the hosts whose probes failed in a check's outage, until recovery is confirmed."""
+    history = status.history
+    status.awaited = _awaited(status, roster, target, state) if state in (UP, PARTIAL) else ()
+    if state == DOWN:
+        failing = {timed.host for timed in status.results if timed.result.is_failing}
+        history.failed = sorted(failing.union(history.failed) - status.good_hosts)
+    elif state in CONCLUSIVE_STATES and not status.awaited:
+        history.failed = []
+
+
+def _awaited(status: CheckStatus, roster: Roster, target: Target, state: str) -> tuple[str, ...]:
+    """Returns the ids of the hosts whose next probe result is needed to confirm that a check has recovered.
+
+    These are the hosts whose probes failed during the outage, and that are now offline or have yet to report.
+    Without this rule, a check would recover just because its failing probes have stopped.
+    """
+    hosts = roster.hosts
+    failed = status.history.failed
+    succeeding = status.good_hosts
+    if target.is_per_host:
+        failed = [key for key in failed if key in status.owners and key not in succeeding]
+    elif not succeeding.isdisjoint(failed):
+        return ()  # a host that saw the outage now succeeds
+    if state == UP and len(succeeding) >= target.max_probers:
+        return ()  # a full set of other hosts succeeds
+    # A provisional result (`is_first`), such as that of a host's first probe, doesn't count.
+    reported_hosts = {timed.host for timed in status.results if not timed.result.is_first}
+
+    def is_missing(key: str) -> bool:
+        if not hosts[key].present:
+            return True
+        # Until the probing hosts are chosen (`is_planned`), any host may turn out to be one.
+        may_be_prober = key in status.probers or not status.is_planned
+        return may_be_prober and key not in reported_hosts
+
+    return tuple(key for key in failed if key in hosts and is_missing(key))
+
+
+def _without_results(status: CheckStatus, roster: Roster, fresh_s: float, now: Now) -> Verdict:
+    """Returns the state of a URL check that has no recent results: pending while the first are expected, else
+    unknown."""
+    has_probers = bool(status.probers) or not status.is_planned
+    if has_probers and status.verdict.state == PENDING and now.s < status.since_s + fresh_s:
+        status.due_s = min(status.due_s, status.since_s + fresh_s)
+        return Verdict(PENDING)
+    if has_probers:
+        return Verdict(UNKNOWN, "no host has a fresh result")
+    on = status.check.on.strip()
+    if not all(may_use_secrets(status.check, host) for host in roster.pool(status.check.on)):
+        return Verdict(UNKNOWN, "no host that can probe it may hold its secrets; name one in `on`")
+    if not on and roster.pool():
+        return Verdict(UNKNOWN, "the hosts that can reach it are offline")
+    if on:
+        return Verdict(UNKNOWN, f"no host that matches {on} is available to probe it")
+    return Verdict(UNKNOWN, "no host is available to probe it")
+
+
+def _update_metrics(status: CheckStatus) -> None:
+    """Updates a check's response time, last success and certificate from its current probe results."""
+    successes = [timed for timed in status.results if not timed.result.failures]
+    status.took_ms = median([timed.result.took_ms for timed in successes])
+    if successes and status.verdict.state != DOWN:
+        status.up_s = max(timed.at_s for timed in successes)
+    certificates = [
+        timed.result.certificate for timed in status.results if timed.result.certificate is not None
+    ]
+    if certificates:
+        status.history.certificate = min(certificates)
+    elif successes:
+        status.history.certificate = None  # only a success shows that the target no longer uses TLS
 
 
 def evaluate_results(

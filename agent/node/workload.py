@@ -70,6 +70,7 @@ from discovery.member import Record, Vitals
 from discovery.swim import Swim
 
 if TYPE_CHECKING:
+    from agent.checks.check_loop import CheckLoop
     from agent.jobs.health_gate import HealthGate
 
 
@@ -169,9 +170,14 @@ def make_workload(
         keys=network.keys,
         tags=NodeTags(context, gossip.pool, lambda: chains.spec, assignments.evaluate_soon),
     )
-    checks = CheckManager(
-        context, swim, network.federation.inventory, fanout, lacks_right, host_services.published_containers
-    )
+
+    def make_check_loop() -> CheckLoop:
+        from agent.checks.check_loop import CheckLoop  # late: only a spec with checks needs it
+
+        inventory = network.federation.inventory
+        return CheckLoop(context, swim, inventory, fanout, lacks_right, host_services)
+
+    checks = CheckManager(context, swim, network.federation.inventory, fanout, make_check_loop)
     host_services.ports.wanted = checks.ports
     health = partial(_health_gate, host_services, checks, fanout, name_of)
     jobs = JobManager(context, swim, router, fanout, engine, chains, health, name_of)

@@ -136,6 +136,8 @@ def test_each_damaged_file_is_recovered_or_its_loss_is_reported(
     def assert_recovered_or_reported(path: Path) -> None:
         assert stored_data(fleet, agent) == expected
         status = fleet.qd("status", "--via", agent.name)
+        if path.parent.name == "checks":
+            assert re.search(rf"checks/{path.name}:\s+damaged\s+or\s+missing", status.stdout), status.stdout
         restore_command = ONLY_COPIES.get(path.parent.name) if hosts == "a" else None
         if restore_command:
             assert status.returncode == 1 and re.search(f"lost.*{restore_command}", status.stdout)
@@ -200,6 +202,16 @@ def test_loss_of_both_copies_notifies_and_is_reported_until_all_is_restored(flee
         assert set_secret(fleet, "db", b"new").returncode == 0
         status_text(fleet, 0)
         phone.wait("stored data on a was restored", "over")
+
+
+def test_deleted_check_history_is_reported_by_one_process(fleet: Fleet) -> None:
+    agent = set_up(fleet, "json://127.0.0.1:9/", "a")
+    agent.stop()
+    shutil.rmtree(node_folder(fleet, agent) / "checks")
+    agent.start().wait("node.ready")
+    wait_until(lambda: "checks/history: damaged or missing" in status_text(fleet, 1), "the loss is reported")
+    restart(agent)
+    assert "missing" not in status_text(fleet, 0)
 
 
 def test_check_that_is_added_after_a_loss_restores_the_earlier_ones(fleet: Fleet) -> None:

@@ -28,6 +28,7 @@ JOBS = ("interval", "cron")
 SIZES_MS = (
     2 * HOUR_MS + MINUTE_MS,
     9 * HOUR_MS + 4 * MINUTE_MS,
+    20 * DAY_MS + 3 * MINUTE_MS,
     366 * DAY_MS + 2 * MINUTE_MS,
     5 * 365 * DAY_MS,
 )
@@ -84,7 +85,7 @@ class History:
         event = rng.choice(("step", "step", "restart", "boot"))
         self.log.append(event)
         if event == "boot":
-            error_ms = rng.choice((NO_BATTERY_MS, -abs(error_ms), SIZES_MS[-1]))
+            error_ms = rng.choice((NO_BATTERY_MS, error_ms, error_ms))
             world.booted_s |= dict.fromkeys(hosts, world.now_s)
         if event != "step":
             for name in hosts:
@@ -120,6 +121,34 @@ def test_clock_steps_fake_no_failure_hide_none_and_erase_no_outage(
     hosts: int, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     play(hosts, seed, monkeypatch)
+
+
+@pytest.mark.slow_variants
+@pytest.mark.parametrize(("error_ms", "missed"), [(20 * DAY_MS, set()), (0, {"daily"})])
+def test_lone_host_counts_its_downtime_against_a_heartbeat_only_if_the_date_stays(
+    error_ms: int, missed: set[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(steady_clock, "PROBATION_MS", PROBATION_S * 1000)
+    world = ClockWorld({"n1": "10.0.0.1"}, [CheckSpec(name="daily", heartbeat="1d")], 0, monkeypatch)
+    world.start()
+    world.tick()
+    report_run(world, "n1", "daily")
+    world.kill("n1")
+    world.booted_s["n1"] = world.now_s
+    world.error_ms["n1"] = 20 * DAY_MS
+    world.start()
+
+    def late_within(seconds: int) -> set[str]:
+        late = set()
+        for _ in range(seconds // 5):
+            world.tick()
+            rows = world.rows(world.machines["n1"], Query(brief=True))
+            late |= {name for name, row in rows.items() if row.state == "down"}
+        return late
+
+    assert not late_within(PROBATION_S // 2)
+    world.error_ms["n1"] -= error_ms
+    assert late_within(2 * PROBATION_S) == missed
 
 
 @pytest.mark.soak

@@ -7,8 +7,8 @@ from msgspec.structs import replace
 
 from agent.alerts.collect.detail_lines import owned_lines
 from agent.chain.admin.admin_state import Acked, AdminState, Silence
-from agent.checks.aggregator import Now
 from agent.checks.check_node import CheckNode
+from agent.checks.check_status import Now
 from agent.checks.heartbeat_runs import with_report
 from agent.checks.probers import Host
 from agent.checks.reports import Runs

@@ -50,6 +50,8 @@ class ClockState(msgspec.Struct):
     """True if the host booted with an implausible date, so that the steady time lacks the downtime."""
     held_until_ms: int = 0
     """Steady time until which nothing is deleted by age."""
+    downtime_ms: int = 0
+    """How long the host seems to have been off before this boot, while that may be an error of its clock."""
 
 
 class SteadyClock:
@@ -105,6 +107,11 @@ class SteadyClock:
     def is_estimate(self) -> bool:
         return self.state is not None and self.state.is_estimate
 
+    def doubted_boot_ms(self) -> int:
+        """Returns the time of the boot if the downtime before it is still on probation, and otherwise 0."""
+        state = self.state
+        return state.at_ms - state.boottime_ms if state is not None and state.downtime_ms else 0
+
     def has_just_jumped(self) -> bool:
         if self.state is None:
             return False
@@ -122,6 +129,7 @@ class SteadyClock:
         if self.state is not None:
             self.state.doubted_boottime_ms = self._read().boottime_ms
             self.state.is_estimate = False
+            self.state.downtime_ms = 0
             self._unconfirmed_ms = self.now_ms()
 
     def correct(self, mesh_ms: int) -> None:
@@ -143,6 +151,7 @@ class SteadyClock:
         state.at_ms += step.by_ms
         state.error_ms = self._error_ms(now)
         state.is_estimate = False
+        state.downtime_ms = 0
         state.held_until_ms += step.by_ms
         if abs(step.by_ms) >= JUMP_MIN_MS:
             state.held_until_ms = state.at_ms + JUMP_HOLD_MS
@@ -158,6 +167,8 @@ class SteadyClock:
             state.doubted_boottime_ms = now.boottime_ms
         if change_ms >= JUMP_MIN_MS:
             state.held_until_ms = state.at_ms + JUMP_HOLD_MS
+        if now.boottime_ms >= min(state.downtime_ms, PROBATION_MS):
+            state.downtime_ms = 0
         state.error_ms = error_ms
         if not error_ms:
             state.is_estimate = now.wall_ms < EARLIEST_MS
@@ -171,7 +182,11 @@ class SteadyClock:
             return ClockStep(self._mesh_offset_ms + now.boottime_ms - state.at_ms, since_ms, state.at_ms)
         if not state.error_ms or now.wall_ms < EARLIEST_MS:
             return None
-        if state.is_estimate and (0 < state.error_ms <= DOWNTIME_MAX_MS or state.at_ms < EARLIEST_MS):
+        adds_downtime = state.is_estimate and (
+            0 < state.error_ms <= DOWNTIME_MAX_MS or state.at_ms < EARLIEST_MS
+        )
+        shortens_downtime = -state.downtime_ms - STEP_MIN_MS < state.error_ms < 0
+        if adds_downtime or shortens_downtime:
             return ClockStep(state.error_ms, state.at_ms - now.boottime_ms, state.at_ms)
         return ClockStep(state.error_ms, 0, state.at_ms) if doubted_ms >= PROBATION_MS else None
 
@@ -186,7 +201,9 @@ def _after_boot(saved: ClockState, now: Clocks) -> ClockState:
         )
     # A long downtime may also be a wrong date, which time synchronisation will soon correct.
     held_until_ms = max(saved.held_until_ms, now.wall_ms + PROBATION_MS if downtime_ms > DAY_MS else 0)
-    return ClockState(now.boot, now.boottime_ms, now.wall_ms, held_until_ms=held_until_ms)
+    # A host that is never up for a whole probation must still report what it has missed.
+    off_ms = 0 if saved.downtime_ms else max(0, downtime_ms - now.boottime_ms)
+    return ClockState(now.boot, now.boottime_ms, now.wall_ms, held_until_ms=held_until_ms, downtime_ms=off_ms)
 
 
 CLOCK = SteadyClock()

@@ -5,8 +5,9 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from agent.checks.aggregator import Aggregator, Now
+from agent.checks.aggregator import Aggregator
 from agent.checks.check_rows import check_rows
+from agent.checks.check_status import Now
 from agent.checks.probers import Host, Roster
 from agent.checks.reports import Runs
 from agent.core.lists.checks import check_problems

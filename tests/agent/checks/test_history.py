@@ -79,6 +79,17 @@ def test_damaged_file_is_passed_over_and_a_refused_write_is_no_error(tmp_path: P
     assert not asyncio.run(CheckFiles(tmp_path / "checks" / WHOLE / "below a file").write(WHOLE, stored))
 
 
+def test_deleted_file_is_reported_only_if_it_was_written(tmp_path: Path) -> None:
+    files = CheckFiles(tmp_path)
+    assert asyncio.run(files.write(RECENT, Stored()))
+    (tmp_path / RECENT).unlink()
+    later = CheckFiles(tmp_path)
+    assert not list(later.read(files.names()))
+    assert [problem.partition(": ")[0] for problem in later.problems] == [str(tmp_path / RECENT)]
+    files.remove()
+    assert files.names() == later.names() == []
+
+
 def down_days(history: History, now_ms: int) -> int:
     return sum(bool(day.down_ms) for day in history.listed(now_ms, since_ms=0).days)
 

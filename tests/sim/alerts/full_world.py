@@ -16,9 +16,10 @@ from agent.alerts.election.notifier_election import WRONG_CLOCK, Candidate
 from agent.alerts.records.moment import Now
 from agent.alerts.track.tracker import AlertTracker
 from agent.chain.admin.admin_state import AdminState, Job
-from agent.checks.aggregator import Aggregator, TimedResult
-from agent.checks.aggregator import Now as Moment
+from agent.checks.aggregator import Aggregator
 from agent.checks.check_rows import check_rows
+from agent.checks.check_status import Now as Moment
+from agent.checks.check_status import TimedResult
 from agent.checks.host_outages import STARTUP_GRACE_S
 from agent.checks.probers import Host as Member
 from agent.checks.probers import Roster

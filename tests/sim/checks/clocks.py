@@ -8,8 +8,8 @@ from functools import partial
 import msgspec
 import pytest
 
-from agent.checks.aggregator import Now
 from agent.checks.check_loop import STEP_SPREAD_MS
+from agent.checks.check_status import Now
 from agent.mesh.network import clock_skew
 from agent.process.system import steady_clock
 from agent.process.system.deadline import Clocks
@@ -69,6 +69,7 @@ class ClockWorld(World):
                 self._skews[machine.name].handle_sync_note(peer.id, note, act=True)
             clock = self.clocks[machine.name]
             step = clock.update()
+            machine.node.aggregator.doubted_boot_ms = clock.doubted_boot_ms()
             if step is not None or clock.follows_within(STEP_SPREAD_MS):
                 machine.node.aggregator.settled_s = self.now_s + STEP_SPREAD_MS / 1000
             if machine.node.follow_clock(step, clock.error_ms(), self.now_of(machine)):

@@ -12,9 +12,9 @@ from math import inf
 
 import msgspec
 
-from agent.checks.aggregator import Now
 from agent.checks.check_node import CheckNode, Stored
 from agent.checks.check_rows import line_down
+from agent.checks.check_status import Now
 from agent.checks.outage_events import OutageEvent
 from agent.checks.outbox import Outbox, Update
 from agent.checks.own_commands import Outcome

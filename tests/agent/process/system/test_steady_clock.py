@@ -94,6 +94,35 @@ def test_plausible_downtime_counts_at_once_but_deletes_nothing_for_an_hour(host:
     assert retention(7) == 7
 
 
+@pytest.mark.parametrize("error_ms", [2 * HOUR_MS, 20 * DAY_MS])
+def test_boot_with_a_date_ahead_is_doubted_and_its_correction_is_followed_at_once(
+    host: Host, error_ms: int
+) -> None:
+    host.reboot(DAY_MS, error_ms)
+    host.run(20_000)
+    booted_ms = host.booted_ms + error_ms
+    assert host.clock.doubted_boot_ms() == booted_ms
+    host.error_ms = 0
+    step = host.clock.update()
+    assert (step.moved(START_MS), step.moved(booted_ms)) == (START_MS, host.booted_ms)
+    assert (host.clock.now_ms(), host.clock.doubted_boot_ms()) == (host.true_ms, 0)
+
+
+@pytest.mark.parametrize(("off_ms", "doubted_ms"), [(90_000, 90_000), (DAY_MS, PROBATION_MS)])
+def test_doubt_about_a_downtime_ends(host: Host, off_ms: int, doubted_ms: int) -> None:
+    host.reboot(off_ms, 0)
+    host.run(doubted_ms - 1)
+    assert host.clock.doubted_boot_ms()
+    host.run(1)
+    assert not host.clock.doubted_boot_ms()
+    host.reboot(off_ms, 0)
+    host.clock.confirm()
+    assert not host.clock.doubted_boot_ms(), "other hosts agree"
+    host.reboot(off_ms, 0)
+    host.reboot(off_ms, 0)
+    assert not host.clock.doubted_boot_ms(), "short boots don't prolong it"
+
+
 def test_correction_by_the_mesh_moves_only_this_hosts_recent_times(host: Host) -> None:
     host.run(60_000)
     host.clock.correct(host.true_ms + DAY_MS)
