@@ -10,13 +10,30 @@ from agent.core.ops.access_args import Remove
 
 
 def is_other_side(own: AccessSet, admins: AccessSet) -> bool:
-    """Returns True if a host has a thief's revocation or removal, or each set refuses one that the other has."""
+    """Returns True if a host has a thief's revocation or removal, or each set refuses one that the other has.
+
+    So it does for a difference that no exchange ends, once the admin has repeated the removals that are part of it.
+    """
     refused_ids = refused_removals(admins, own)
     stolen = stolen_keys(admins)
     signers = {entry.keys[0] for entry in own.entries if entry.id in refused_ids}
     # The admin's side has no grant for a key that the thief has granted unseen.
     follows_thief = bool(stolen) and any(key in stolen or key not in admins.state.grants for key in signers)
-    return follows_thief or bool(refused_ids and refused_removals(own, admins))
+    if follows_thief or (refused_ids and refused_removals(own, admins)):
+        return True
+    kept = own.merged(admins.records).access
+    adopted = _adopted(own, admins)
+    loses_record = any(record.id not in adopted.ids for record in kept.records)
+    gains_removal = not kept.ids.issuperset(adopted.removal_ids)
+    return (loses_record or gains_removal) and _locked_out(kept) == _locked_out(adopted)
+
+
+def _adopted(own: AccessSet, admins: AccessSet) -> AccessSet:
+    return AccessSet(own.mesh, own.genesis).merged([*admins.records, *own.records]).access
+
+
+def _locked_out(access: AccessSet) -> set[str]:
+    return {*access.state.cuts, *access.state.removed}
 
 
 def stolen_keys(access: AccessSet) -> set[str]:
@@ -43,7 +60,7 @@ def handed_over(own: AccessSet, admins: AccessSet, nodes: Iterable[str]) -> Acce
     """
     if not changes_sides(own, admins, nodes):
         return own.merged(admins.records).access
-    return AccessSet(own.mesh, own.genesis).merged([*admins.records, *own.records]).access
+    return _adopted(own, admins)
 
 
 def with_first_operators(genesis: str, rows: Iterable[str]) -> str:
@@ -64,5 +81,5 @@ def with_needed_genesis(own: AccessSet, admins: AccessSet) -> AccessSet:
     if genesis == own.genesis:
         return own
     extended = AccessSet(own.mesh, genesis, own.entries, own.inherited)
-    accepts_more = len(extended.merged(admins.records).added) > len(own.merged(admins.records).added)
+    accepts_more = not _adopted(extended, admins).ids <= _adopted(own, admins).ids
     return extended if accepts_more else own

@@ -49,6 +49,25 @@ def test_host_keeps_a_revocation_whose_signer_was_revoked_elsewhere() -> None:
     assert revoked(handed_over(revoking(BASE, BOB, EVE), revoking(BASE, ANN, BOB), [HOST])) == [BOB, EVE]
 
 
+@pytest.mark.parametrize("is_on_host", [False, True])
+def test_repeated_revocation_ends_the_difference_that_a_revoked_signer_has_left(is_on_host: bool) -> None:
+    repeated = revoking(revoking(BASE, ANN, BOB), ANN, EVE)
+    longer = revoking(BASE, BOB, EVE).merged(repeated.records).access
+    own, admins = (longer, repeated) if is_on_host else (repeated, longer)
+    assert handed_over(own, admins, [HOST]).records == admins.records
+
+
+def test_host_takes_no_new_revocation_of_a_key_that_it_has_revoked() -> None:
+    own = revoking(BASE, ANN, BOB)
+    assert revoked(handed_over(own, revoking(BASE, BOB, EVE).merged(own.records).access, [HOST])) == [BOB]
+
+
+def test_host_loses_a_grant_that_the_author_of_a_revocation_has_not_seen() -> None:
+    own = signed(BASE, BOB, "grant_operator", line=first(NEW).genesis.strip())
+    admins = revoking(BASE, ANN, BOB)
+    assert handed_over(own, admins, [HOST]).records == admins.records
+
+
 def test_host_on_the_other_side_of_mutual_revocations_adopts_the_admins_side() -> None:
     own = revoking(signed(BASE, EVE, "remove", nodes=[OTHER]), BOB, ANN)
     result = handed_over(own, revoking(BASE, ANN, BOB), [HOST])
