@@ -1,7 +1,7 @@
 """Fills the access set from what earlier releases have stored, or still commit during an upgrade.
 
-They keep grants, revocations and lock-outs only in the admin chain, and their members only in the inventory. The same
-sources rebuild an access file that was lost.
+They keep grants, revocations and lock-outs only in the admin chain, and their members only in the inventory. A lost
+access file comes from a copy in the journal instead, because the inventory also has nodes that are no members.
 """
 
 from __future__ import annotations
@@ -35,6 +35,8 @@ IMPORTED_FACT = "access imported"
 """Journal key of the start time of the last process whose access set was complete. Earlier releases don't update it."""
 UNNAMED_FACT = "unnamed members"
 """Journal key of the public keys of former members that had no inventory entry, so that their names are unknown."""
+COPY_FACT = "access copy"
+"""Journal key of the set's records and inherited members."""
 PENDING_MAX = 256
 ACCESS_VERBS = frozenset(name for name, verb in VERBS.items() if verb.changes_access)
 
@@ -52,13 +54,20 @@ class AccessImport:
         self._unnamed: set[str] = set(context.journal.get(UNNAMED_FACT, [], list[str]))
 
     def run(self) -> None:
-        """Imports the stored data if the previous process was of an earlier release, or if the access file is lost."""
-        context = self._context
-        if context.journal.get(NO_INVENTORY_FACT):
+        """Restores a lost set, and imports the stored data if the previous process was of an earlier release."""
+        journal = self._context.journal
+        if self._access.is_new:
+            records, inherited = journal.get(
+                COPY_FACT, ([], []), tuple[list[AccessRecord], list[InheritedMember]]
+            )
+            self._access.apply(records)
+            self._access.inherit(inherited)
+        self._keep_copy()
+        self._access.changed.subscribe(self._keep_copy)
+
+        if journal.get(NO_INVENTORY_FACT):
             self._note_unnamed_members()
-        previous_start_ms = context.journal.previous_start_ms
-        is_complete = context.journal.get(IMPORTED_FACT) == previous_start_ms and not self._access.is_new
-        if not previous_start_ms or is_complete:
+        if journal.previous_start_ms in (0, journal.get(IMPORTED_FACT)):
             self.mark_done()
             return
         ops = sorted(self._stored_ops(), key=lambda each: each[0])
@@ -71,6 +80,13 @@ class AccessImport:
             if entry.id not in replaced
         ]
         self._access.inherit([*self._killed_nodes(ops), *members])
+
+    def _keep_copy(self) -> None:
+        access = self._access.access
+        with log_and_ignore(logger, "copying the access set", Refused):
+            self._context.journal.set(
+                COPY_FACT, ([entry.record for entry in access.entries], access.inherited)
+            )
 
     def _note_unnamed_members(self) -> None:
         store = self._store

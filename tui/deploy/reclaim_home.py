@@ -29,6 +29,7 @@ from agent.chain.admin.access_record import AccessRecord, read_entry
 from agent.chain.admin.access_set import AccessSet
 from agent.chain.admin.genesis import initial_state
 from agent.chain.journal import journal_tables
+from agent.chain.journal.journal import START_MS
 from agent.chain.replication import feed_tables
 from agent.core.ops.operator_lines import parse_operators
 from agent.host.changes.tracker import HOST_STATE_FILE
@@ -37,6 +38,8 @@ from agent.mesh.admission.access_handover import with_first_operators
 from agent.mesh.admission.genesis_file import GENESIS_FACT
 from agent.mesh.admission.key_replacement import CLIENT_KEY_COMMENT
 from agent.mesh.admission.rekey import replace_shared_keys
+from agent.migrations.journal_facts import NO_INVENTORY_FACT
+from agent.node.access_import import COPY_FACT, UNNAMED_FACT
 from agent.patches import package_state
 from agent.process.home import Home, make_identity, write_private
 from agent.process.system.folder_owner import is_agent_user
@@ -75,7 +78,9 @@ MESH_FILES = ("mesh.key", "identity_ed25519", "identity_ed25519.pub", "seeds")
 KEY_LISTS = ("authorized_operators", "authorized_meshes")
 CLIENT_CACHES = ("hosts.json", "known_agents", "access.json")
 """Files that `qd` or the agent writes by itself, so that a change isn't worth a notice."""
-UNSIGNED_FACTS = (SPEC, GENESIS_FACT, HOLDINGS_FACT, "invitations")
+INHERITANCE_FACTS = (START_MS, NO_INVENTORY_FACT, UNNAMED_FACT, COPY_FACT)
+"""The values that can make an agent inherit members. It inherits its inventory only if it has started before."""
+UNSIGNED_FACTS = (SPEC, GENESIS_FACT, HOLDINGS_FACT, "invitations", *INHERITANCE_FACTS)
 """Values in the journal that an agent of this or the previous release acts on without checking a signature."""
 KEPT_CHAIN_KEYS = ("schema", "mesh", f"note {user_chains.STATE_KEY}")
 """The other keys in chains.db hold checkpoints of the admin chain, and say which signatures need no second check."""

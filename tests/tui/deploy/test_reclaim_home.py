@@ -183,6 +183,7 @@ def test_unsigned_state_is_dropped_from_the_databases(home: Home, tmp_path: Path
     with Journal(node / "journal.db", Identity.generate()) as journal:
         journal.set("spec", {"text": "[[daemon]]", "alone": True})
         journal.set("last_port", 7420)
+        journal.next_start_ms(1_000)  # as if an earlier release had run, whose inventory the agent inherits
     with contextlib.closing(sqlite3.connect(node / "chains.db")) as db, db:
         db.executescript(feed_tables.TABLES)
         db.execute("CREATE TRIGGER again AFTER INSERT ON records BEGIN SELECT 1; END")
