@@ -15,6 +15,7 @@ from tests.fleet.test_upgrade import released_agent, run_released_qd
 from tests.fleet.web_site import WebSite
 from tests.stored.releases import code_of
 from tests.waiting import wait_until
+from tui.client.all_nodes import first_frame
 
 pytestmark = [pytest.mark.fleet, pytest.mark.timeout(240)]
 
@@ -81,11 +82,15 @@ def test_mixed_mesh_notifies_once_and_obeys_the_other_version(
         spec.write_text(SPEC.format(site=site.url, receiver=receiver.url))
         mesh.qd(first, "apply", str(spec))
         second = mesh.start("second", is_old=not is_first_old, join=first)
+        fleet.converged([first, second])  # Of two upgraded hosts, the one that started first notifies.
         victim = mesh.start("victim", is_old=not is_first_old, join=first)
         fleet.converged([first, second, victim])
 
         def has_all_results(via: Agent) -> bool:
             return any(len(row["results"]) == 3 for row in mesh.qd(via, "checks"))
+
+        def sent_ms(state: str) -> int:
+            return mesh.wait_for_alert(second, "host down", state)["told_at_ms"] or 0
 
         wait_until(lambda: has_all_results(first) and has_all_results(second), "all three hosts probe")
         assert receiver.received == []
@@ -98,15 +103,17 @@ def test_mixed_mesh_notifies_once_and_obeys_the_other_version(
         assert mesh.wait_for_alert(first, "check failed", "acked")["by"] == upgraded.name
 
         mesh.qd(second, "silence", "node=victim", "--for", "1h")
+        wait_until(lambda: fleet.ask(upgraded, first_frame).get("silences"), "the notifier has the silence")
         victim.signal(signal.SIGKILL)
         mesh.wait_for_alert(first, "host down", "silenced")
         assert receiver.of("victim is dead") == []
         mesh.qd(second, "silence", "node=victim", "--for", "0")
         death = receiver.wait("victim is dead")
+        fired_ms = wait_until(lambda: sent_ms("firing"), "the notification is recorded")
 
         victim.start()
         assert receiver.wait("victim is back", "over")["id"] == death["id"]
-        wait_until(lambda: mesh.wait_for_alert(second, "host down", "over")["notified"], "it is recorded")
+        wait_until(lambda: sent_ms("over") > fired_ms, "the resolution is recorded")
         first.stop()
         site.statuses["/shop"] = 200
         assert receiver.wait("shop", "over")["id"] == failure["id"]
