@@ -12,14 +12,14 @@ from agent.core.lists.checks import CHECKS
 from agent.core.lists.config import CONFIG, ListedSetting
 from agent.core.lists.contacts import CONTACTS
 from agent.core.lists.daemons import DAEMONS
-from agent.core.lists.defects import DEFECTS
+from agent.core.lists.defects import DEFECTS, ListedDefect
 from agent.core.lists.disks import DISKS, DU, MISSING, ListedDisk, ListedEntry
 from agent.core.lists.failures import FAILURES
 from agent.core.lists.hardware import HARDWARE
 from agent.core.lists.images import IMAGES, ListedImage
 from agent.core.lists.jobs import JOBS
 from agent.core.lists.list_spec import Row
-from agent.core.lists.listing import Query, Report, UnreadSource
+from agent.core.lists.listing import Listing, Query, Report, UnreadSource
 from agent.core.lists.operators import OPERATORS
 from agent.core.lists.orders import ORDERS
 from agent.core.lists.patches import PATCHES
@@ -30,11 +30,13 @@ from agent.core.lists.specs import SPECS
 from agent.core.lists.suggestions import SUGGESTIONS
 from agent.core.lists.unconfirmed import UNCONFIRMED
 from agent.core.lists.unwatched import UNWATCHED
+from agent.core.self_test_result import last_self_test
 from agent.host.access_history import AccessHistory
 from agent.host.access_watch import AccessWatch
 from agent.host.disks.folder_walks import with_containers
 from agent.images import LAST_CHECK_KEY
 from agent.node.handlers import NodeHandlers, lazy
+from agent.process.host_json import with_os_text
 from agent.rpc.unwatched import Sources, Unwatched
 
 
@@ -84,6 +86,21 @@ def serve_lists(handlers: NodeHandlers) -> None:
         actual = {"name": context.name, "port": context.local_addr[1], "tag": tags}
         return Report(setting_rows(context.host_settings, actual))
 
+    async def defects(query: Query) -> Report[ListedDefect]:
+        problems = workload.chains.defects()
+        problems["meshes"] = list(handlers.network.federation.authorized_meshes.problems)
+        test = last_self_test(handlers.context.folder.path)
+        if test is not None and not test.ok and test.build == handlers.context.build:
+            problems["self-test"] = [f"it has failed: {test.reason}"]
+        reasons = with_os_text({what: "; ".join(texts) for what, texts in problems.items() if texts})
+        return Report([ListedDefect(subject=what, reason=reason) for what, reason in reasons.items()])
+
+    async def gather_defects(query: Query) -> Listing[ListedDefect]:
+        listing = await handlers.lists.ask(DEFECTS, query)
+        if not query.brief and query.nodes is None:
+            listing.rows += Listing.of(await handlers.doctor_methods.mesh_defects()).rows
+        return listing
+
     serve(DISKS, disks)
     serve(DU, folder_entries)
     serve(USAGE, lazy(lambda: handlers.past_usage.own), lazy(lambda: handlers.past_usage.gather))
@@ -92,11 +109,7 @@ def serve_lists(handlers: NodeHandlers) -> None:
         handlers.context, handlers.gossip.swim, handlers.fanout, handlers.lists, _sources(handlers, history)
     )
     serve(UNWATCHED, unwatched.own, unwatched.gather)
-    serve(
-        DEFECTS,
-        lazy(lambda: handlers.doctor_methods.own_defects),
-        lazy(lambda: handlers.doctor_methods.defects),
-    )
+    serve(DEFECTS, defects, gather_defects)
     serve(SERVICES, services, fleet.services)
     serve(PROCESSES, workload.host_services.processes)
     serve(UNCONFIRMED, unconfirmed)

@@ -19,8 +19,7 @@ from agent.chain.hlc import FUTURE_MAX_MS
 from agent.chain.replication.feed_server import ADMIN
 from agent.chain.replication.feed_store import FeedStore
 from agent.context.node_context import NodeContext
-from agent.core.lists.listing import UnreadSource
-from agent.core.lists.unwatched import DATA_LOSS, DATA_LOSS_ACK
+from agent.core.lists.defects import DATA_LOSS, DATA_LOSS_ACK
 from agent.programs.restore import SpecBackup
 from agent.spec.spec_file import FleetSpec
 from discovery.identity import id_text
@@ -142,12 +141,10 @@ class DataLoss:
         """True if the node may have had a spec of which it has no copy."""
         return self._holdings.is_unknown
 
-    def unread(self, *, is_alone: bool) -> list[UnreadSource]:
-        """Returns the monitoring gap that says what was lost and how to restore it, if anything was."""
+    def problems(self, *, is_alone: bool) -> list[str]:
+        """Returns what was lost and how to restore it."""
         losses = self._losses(is_alone=is_alone)
-        if not losses:
-            return []
-        return [UnreadSource(DATA_LOSS, f"{'; '.join(losses)}; or accept the loss with `qd ack {DATA_LOSS}`")]
+        return [*losses, f"or accept the loss with `qd ack {DATA_LOSS}`"] if losses else []
 
     def _still_held(self, held: Mapping[str, S], current: Mapping[str, S]) -> dict[str, S]:
         """Returns the current items whose values are here, and the formerly held items that weren't removed."""

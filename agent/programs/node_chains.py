@@ -31,6 +31,7 @@ from agent.chain.replication.replicator import CommitResult, Replicator
 from agent.context.node_context import NodeContext
 from agent.core.api.audit import AuditRecord
 from agent.core.api.specs import SpecReach
+from agent.core.lists.defects import DATA_LOSS, REVOKED_KEY, SPLIT
 from agent.core.lists.list_spec import Row
 from agent.core.lists.listing import UnreadSource
 from agent.core.ops.message import NAMESPACE, Op, role_suffices
@@ -213,10 +214,19 @@ class NodeChains:
             await self._admin_copy.sync()
 
     def unread(self) -> list[UnreadSource]:
-        """Returns the monitoring gaps that lost data, an unusable spec or a revoked key cause."""
-        gaps = [UnreadSource("spec", problem) for problem in self.spec_problems()]
-        gaps += [*self._key_uses.unread(), *self.access.unread()]
-        return [*gaps, *self.data_loss.unread(is_alone=not self._other_hosts())]
+        return [UnreadSource("spec", problem) for problem in self.spec_problems()]
+
+    def defects(self) -> dict[str, list[str]]:
+        """Returns the problems with this node's stored data and access, by their subject in the list `defects`."""
+        return {
+            "operators": [str(problem) for problem in self.authority.problems],
+            "chains": self.problems(),
+            "journal": list(self._context.journal.problems),
+            "spec": self.spec_problems(),
+            DATA_LOSS: self.data_loss.problems(is_alone=not self._other_hosts()),
+            REVOKED_KEY: self._key_uses.problems(),
+            SPLIT: self.access.split_problems(),
+        }
 
     def _use_spec_backup(self) -> None:
         backup = self._spec_backup.load()
@@ -563,10 +573,8 @@ class NodeChains:
         return rows
 
     def problems(self) -> list[str]:
-        """Returns one message per chain problem, such as damage, a duplicate identity, the size limit or a roster
-        mismatch.
-        """
-        problems = [*self._damage(), *self.duplicates.problems(), *filter(None, [self.admin.size_warning()])]
+        """Returns one message per chain problem, such as damage, the size limit or a roster mismatch."""
+        problems = [*self._damage(), *filter(None, [self.admin.size_warning()])]
         problems += self.access.problems()
         others = sorted(self._name_of(node) for node in self._other_genesis)
         if others:

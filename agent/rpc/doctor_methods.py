@@ -1,4 +1,4 @@
-"""Serves `doctor`, the diagnostics of a node, its connections and its mesh, and the list `defects`."""
+"""Serves `doctor`, the diagnostics of a node, its connections and its mesh."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from agent.core.lists import LISTS
 from agent.core.lists.daemons import ListedDaemon
 from agent.core.lists.decode_row import decode_row
 from agent.core.lists.defects import DEFECTS, ListedDefect
-from agent.core.lists.listing import UNREAD, Listing, Query, Report
+from agent.core.lists.listing import UNREAD, Query
 from agent.core.lists.operators import OPERATORS
 from agent.core.lists.problem import Problem
 from agent.core.lists.services import SERVICES
@@ -154,21 +154,12 @@ class DoctorMethods:
             **node_reports.missing.fields(),
         }
 
-    async def own_defects(self, query: Query) -> Report[ListedDefect]:
-        return Report(_defects(self._self_checks.defect_checks()))
-
-    async def defects(self, query: Query) -> Listing[ListedDefect]:
-        """Returns the failed self-checks of all hosts.
-
-        Unless `query.brief` or `query.nodes` is set, adds mesh-wide problems with the alerts and the mesh name.
-        """
-        listing = await self._lists.ask(DEFECTS, query)
-        if query.brief or query.nodes is not None:
-            return listing
-
-        defects = _defects([*await self._alert_checks(), *self._name_conflicts.checks()])
-        listing.rows += [{**row, "mesh": self._swim.local.record.mesh} for row in Listing.of(defects).rows]
-        return listing
+    async def mesh_defects(self) -> list[ListedDefect]:
+        """Returns the mesh-wide problems with the alerts and the mesh name."""
+        checks = with_os_text([*await self._alert_checks(), *self._name_conflicts.checks()])
+        mesh = self._swim.local.record.mesh
+        failed = (check for check in checks if check["ok"] is False)
+        return [ListedDefect(mesh=mesh, subject=check["what"], reason=check["text"]) for check in failed]
 
     def _adoption_checks(
         self, daemons: Sequence[Mapping[str, object]], notes: list[str]
@@ -193,11 +184,6 @@ class DoctorMethods:
         if any(daemon.container for daemon in unmatched):
             checks += [{"what": "containers", "ok": None, "text": note} for note in notes]
         return checks
-
-
-def _defects(checks: list[DoctorCheck]) -> list[ListedDefect]:
-    failed = with_os_text([check for check in checks if check["ok"] is False])
-    return [ListedDefect(subject=check["what"], reason=check["text"]) for check in failed]
 
 
 def _other_installation_checks(code: RunningCode) -> list[DoctorCheck]:
@@ -252,28 +238,6 @@ class SelfChecks:
             "self_test": with_os_text(msgspec.to_builtins(last_self_test(self._context.folder.path))),
         }
 
-    def defect_checks(self) -> list[DoctorCheck]:
-        """Returns the checks for the list `defects`: those that are cheap, and whose problems no other list shows."""
-        chains = self._chains
-        test = last_self_test(self._context.folder.path)
-        damage = [problem for problem in chains.problems() if problem not in chains.duplicates.problems()]
-        has_failed = test is not None and not test.ok and test.build == self._context.build
-        problems = {
-            **self._problems(),
-            "chains": damage,
-            "self-test": [f"it has failed: {test.reason}"] if test and has_failed else [],
-        }
-        return [{"what": what, "ok": not texts, "text": "; ".join(texts)} for what, texts in problems.items()]
-
-    def _problems(self) -> dict[str, list[str]]:
-        return {
-            "operators": [str(problem) for problem in self._chains.authority.problems],
-            "meshes": list(self._federation.authorized_meshes.problems),
-            "chains": self._chains.problems(),
-            "journal": list(self._context.journal.problems),
-            "spec": self._chains.spec_problems(),
-        }
-
     def _meshes_text(self) -> str:
         lost = self._federation.lost_meshes()
         seen = [name for name in self._federation.mesh_names() if name not in lost]
@@ -285,10 +249,12 @@ class SelfChecks:
     def _rows(self, code: RunningCode) -> list[DoctorCheck]:
         federation = self._federation
         stale_code = self._code_watch.stale
-        problems = self._problems()
+        problems = {**self._chains.defects(), "meshes": list(federation.authorized_meshes.problems)}
+        problems["chains"] += self._chains.duplicates.problems()
 
         def row(what: str, if_healthy: str) -> DoctorCheck:
-            return {"what": what, "ok": not problems[what], "text": "; ".join(problems[what]) or if_healthy}
+            texts = problems.pop(what)
+            return {"what": what, "ok": not texts, "text": "; ".join(texts) or if_healthy}
 
         checks: list[DoctorCheck] = [
             {
@@ -309,6 +275,4 @@ class SelfChecks:
             row("chains", "chains intact"),
             row("journal", "journal intact"),
         ]
-        if problems["spec"]:
-            checks.append(row("spec", ""))
-        return checks
+        return checks + [row(what, "") for what in list(problems) if problems[what]]

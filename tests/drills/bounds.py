@@ -20,6 +20,9 @@ FOR_S = {
     "patch report": 0,
     "undo failed": 0,
     "not watched": 900,
+    "data lost": 30,
+    "revocation refused": 30,
+    "revoked key used": 0,
 }
 """The `for` of each built-in alert, as in docs/reference/alerts.md."""
 

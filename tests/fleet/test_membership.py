@@ -120,10 +120,10 @@ def test_restored_host_on_which_the_thief_revoked_the_owner_gets_no_secret_and_n
     with AlertReceiver() as phone:
         site.desk.ok("contacts", "add", "phone", phone.url, "--no-test")
         web_2.own.start()
-        phone.wait("a revoked key may still work on web-2")
+        assert phone.wait("a revoked key may still work")["title"].startswith("revocation refused: ")
 
     doctor = web_1.qd("doctor")
-    assert doctor.returncode == 1 and "web-2: disagrees with this node" in doctor.stdout
+    assert doctor.returncode == 1 and "may still work here or on web-2" in doctor.stdout
     assert (role_at(web_1.own, site.desk.key), role_at(web_1.own, key)) == ("admin", None)
     assert not web_2.has_secret("after the theft")
 

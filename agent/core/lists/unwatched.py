@@ -40,24 +40,9 @@ NOT_ROOT = "root"
 """Subject of the gap that every agent without root has."""
 NOT_ROOT_LABEL = "root-only data"
 """Name of that gap in lists of problems, where "root on web-2" would read as a user or a file system."""
-DATA_LOSS = "data-loss"
-"""Subject of the gap of a host that has lost its spec, contacts or secrets, and its name in `qd ack`."""
-DATA_LOSS_ACK = "dataloss"
-"""The id under which `qd ack data-loss` is stored among the acknowledged alerts."""
-REVOKED_KEY = "revoked-key"
-"""Subject of the row of a host that has accepted commands of a key after its revocation, and its name in `qd ack`."""
-SPLIT = "split"
-"""Subject of the row of a host whose revocation or removal another member refuses, as after mutual revocations."""
-REFETCH_MS = 30_000
-"""Time in which a host can fetch missing data from other hosts, before a loss or a split notifies."""
 SERVICE_SOURCES = ("systemd", "docker", "podman", "containers", "proxmox", "libvirt", "lxc")
 """Prefixes of the subjects whose gaps hide units, containers or guests."""
 DELIVERY_FAILED = "its last delivery failed"
-
-
-def ack_id(subject: str, node_id: str | None) -> str:
-    """Returns the id under which `qd ack` stores DATA_LOSS for the whole mesh, or REVOKED_KEY for one host."""
-    return DATA_LOSS_ACK if subject == DATA_LOSS else f"revoked{node_id}"
 
 
 def _is_contact(row: Row) -> bool:
@@ -133,13 +118,7 @@ def unwatched_problems(row: ListedUnwatched) -> Iterator[Problem]:
         # Don't notify a failing contact about its own failure.
         not_to=row.subject if row.kind == CONTACT else "",
     )
-    if (row.kind, row.subject) == (SOURCE, DATA_LOSS):
-        problem = _urgent_problem(row, problem, "stored data", "lost", "was lost")
-    elif (row.kind, row.subject) == (SOURCE, REVOKED_KEY):
-        problem = _urgent_problem(row, problem, "revoked key", "used", "was used")
-    elif (row.kind, row.subject) == (SOURCE, SPLIT):
-        problem = _urgent_problem(row, problem, "revocation", "refused", "is refused by other hosts")
-    elif row.kind == SOURCE:
+    if row.kind == SOURCE:
         # Data sources that stop working together on one host share a notification.
         others = [f"Also not watched there: {some_names(row.others)}"] if row.others else []
         problem = problem._replace(
@@ -148,22 +127,6 @@ def unwatched_problems(row: ListedUnwatched) -> Iterator[Problem]:
             lag_ms=SAME_CAUSE_MS,
         )
     yield problem
-
-
-def _urgent_problem(row: ListedUnwatched, gap: Problem, label: str, status: str, predicate: str) -> Problem:
-    """Returns the problem of a row that reports harm instead of a monitoring gap."""
-    title = subject_on_node(label, row.node)
-    return gap._replace(
-        rank=Rank.FAILING if row.state == UNSEEN else Rank.HEALTHY,
-        label=label,
-        status=status,
-        title=title,
-        text=f"{title} {predicate}: {row.reason}",
-        state=row.subject,
-        is_urgent=True,
-        is_blind_spot=gap.is_blind_spot and row.subject == DATA_LOSS,
-        is_recovering=row.subject in (DATA_LOSS, SPLIT) and (row.since_ms or 0) < REFETCH_MS,
-    )
 
 
 def is_lasting_gap_shown(label: str, *, is_read_only: bool) -> bool:
@@ -203,12 +166,9 @@ UNWATCHED = ListSpec(
         {
             **dict.fromkeys((SOURCE, CHECK), "{title} is watched again {after}"),
             CONTACT: "{title} accepts notifications again {after}",
-            DATA_LOSS: "{title} was restored, or its loss accepted, {after}",
-            REVOKED_KEY: "the use of a {title} is no longer reported, {after}",
-            SPLIT: "the {title} is no longer refused, {after}",
             TWINS: "only one host has the key of {subject} now, {after}",
         },
-        ends_unlisted=lambda state: state in (TWINS, DATA_LOSS, REVOKED_KEY, SPLIT),
+        ends_unlisted=lambda state: state == TWINS,
         every_s=15,
     ),
 )

@@ -13,8 +13,7 @@ from agent.chain.admin.admin_state import AdminState, Grant, Revocation, parse_g
 from agent.chain.hlc import Position
 from agent.chain.journal.journal import Journal
 from agent.core.api.operations import KeyRoles
-from agent.core.lists.listing import UnreadSource
-from agent.core.lists.unwatched import REVOKED_KEY, ack_id
+from agent.core.lists.defects import REVOKED_KEY, ack_id
 from agent.core.ops.message import is_op_id, role_suffices, signed_ms
 from agent.core.ops.operator_lines import Line
 from agent.core.ops.operators_file import LoginSource, Operator, Operators, Peer, match_operator
@@ -216,15 +215,14 @@ class KeyUses:
                 del self._uses[key]
                 self._journal.set(KEY_USES_FACT, self._uses)
 
-    def unread(self) -> list[UnreadSource]:
+    def problems(self) -> list[str]:
         if not self._late:
             return []
         names = some_names(sorted({use.name for use in self._late.values()}))
-        reason = (
+        return [
             f"{names} changed this host after being revoked; treat it as stolen "
             f"(`qd forget {self._name} --stolen`), or if `qd audit` shows no harm, run `qd ack {REVOKED_KEY}`"
-        )
-        return [UnreadSource(REVOKED_KEY, reason)]
+        ]
 
 
 def _revoked_ms(revocation: Revocation) -> int:

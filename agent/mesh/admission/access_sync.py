@@ -25,8 +25,6 @@ from agent.core.api.access import (
     SpreadRequest,
     SpreadResponse,
 )
-from agent.core.lists.listing import UnreadSource
-from agent.core.lists.unwatched import SPLIT
 from agent.core.rights import ADMIN, KNOCK, OP
 from agent.mesh.admission.access_exchange import Exchange, exchange_access, first_page, to_wire_records
 from agent.mesh.admission.node_access import NodeAccess
@@ -130,7 +128,7 @@ class AccessSync:
         problems = []
         if self.own.write_problem is not None:
             problems.append(f"changes of access would be lost at a restart: {self.own.write_problem}")
-        names = self._names_of(self._refusing.union(self._differing & self._swim.present.keys()))
+        names = self._names_of((self._differing & self._swim.present.keys()) - self._refusing)
         if names:
             problems.append(
                 f"{some_names(names)}: disagrees with this node about operators or members, as after mutual "
@@ -138,11 +136,12 @@ class AccessSync:
             )
         return problems
 
-    def unread(self) -> list[UnreadSource]:
+    def split_problems(self) -> list[str]:
         names = self._names_of(self._refusing)
         if not names:
             return []
-        return [UnreadSource(SPLIT, f"a revoked key may still work on {some_names(names)}; {SPLIT_ADVICE}")]
+        # Both sides report this, and neither can tell which is the thief's.
+        return [f"a revoked key may still work here or on {some_names(names)}; {SPLIT_ADVICE}"]
 
     def _names_of(self, nodes: set[int]) -> list[str]:
         members = self.own.access.state.members

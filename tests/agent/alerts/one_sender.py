@@ -60,6 +60,7 @@ class Mesh:
         self.checks: list[dict[str, Any]] = []
         self.jobs: list[dict[str, Any]] = []
         self.unwatched: list[dict[str, Any]] = []
+        self.defects: list[dict[str, Any]] = []
         self.meshes: dict[str, AlertMeshRow] = {}
         self.overdue: set[str] = set()
         self.turns: set[str] = set()
@@ -209,6 +210,7 @@ class Mesh:
         for name, rows in (
             ("checks", self.checks),
             ("daemons", self.daemons),
+            ("defects", self.defects),
             ("disks", self.disks),
             ("failures", failures),
             ("hardware", self.hardware),

@@ -9,7 +9,6 @@ from agent.alerts.collect.whole_list import WholeList
 from agent.alerts.records import holds
 from agent.alerts.route.receivers import Receiver
 from agent.chain.admin.admin_state import Acked, AdminState, Desired, Ended, Silence
-from agent.core.lists.unwatched import REFETCH_MS
 from agent.spec.builtin_alerts import active_rules
 from agent.spec.parser import read_spec
 from agent.views.registry import VIEWS
@@ -381,33 +380,37 @@ def test_twins_ring_at_once():
     assert mesh.titles(3) == ["a: not watched: twins n2"]
 
 
-def test_data_loss_notifies_unless_peers_restore_it_at_once_and_ends_with_its_row():
-    mesh = watched()
-    mesh.unwatched = [lost("data-loss", since_ms=REFETCH_MS - 10_000)]
-    assert mesh.titles(3) == []
-    mesh.unwatched = [lost("data-loss", since_ms=REFETCH_MS)]
-    assert mesh.titles(30) == ["a: not watched: stored data on n2"]
-    mesh.unwatched = []
-    assert mesh.titles(120) == ["a: over: not watched: stored data on n2"]
+def defect(subject, node=2, reason="a reason"):
+    return {"subject": subject, "reason": reason, **about(node)}
 
 
-def test_use_of_a_revoked_key_notifies_once_without_delay_and_ends_with_its_row():
+@pytest.mark.parametrize(
+    ("subject", "title", "delay_s"),
+    [
+        ("data-loss", "data lost: n2", 30),
+        ("split", "revocation refused: n2", 30),
+        ("revoked-key", "revoked key used: n2", 0),
+    ],
+)
+def test_harm_notifies_once_even_if_its_reason_changes_and_ends_with_its_row(subject, title, delay_s):
     mesh = watched()
-    mesh.unwatched = [lost("revoked-key", since_ms=0)]
-    assert mesh.titles(30) == ["a: not watched: revoked key on n2"]
+    mesh.defects = [defect(subject), defect("journal")]
+    assert mesh.titles(delay_s) == []
+    assert mesh.titles(3) == [f"a: {title}"]
+    mesh.defects = [defect(subject, reason="another reason")]
     assert mesh.titles(600) == []
-    mesh.unwatched = []
-    assert mesh.titles(120) == ["a: over: not watched: revoked key on n2"]
+    mesh.defects = []
+    assert mesh.titles(120) == [f"a: over: {title}"]
 
 
-def test_split_notifies_unless_the_hosts_agree_at_once_and_ends_with_its_row():
+def test_split_that_several_hosts_report_is_one_alert():
     mesh = watched()
-    mesh.unwatched = [lost("split", since_ms=0)]
-    assert mesh.titles(20) == []
-    mesh.unwatched = [lost("split", since_ms=30_000)]
-    assert mesh.titles(30) == ["a: not watched: revocation on n2"]
-    mesh.unwatched = []
-    assert mesh.titles(120) == ["a: over: not watched: revocation on n2"]
+    mesh.defects = [defect("split", node) for node in (1, 2, 3)]
+    assert len(mesh.titles(60)) == 1
+    mesh.defects = [defect("split", 2)]
+    assert mesh.titles(120) == []
+    mesh.defects = []
+    assert len(mesh.titles(120)) == 1
 
 
 def test_failed_undo_is_an_event():

@@ -171,6 +171,12 @@ def storage_cases() -> Iterator[Case]:
         "drive fails",
         played("hardware", {**DRIVE, "state": "failing", "reason": "8 unreadable sectors"}, DRIVE),
     )
+    for subject, reason in (
+        ("data-loss", "secret db (`qd secrets set db`); or accept the loss with `qd ack data-loss`"),
+        ("revoked-key", "bob changed this host after being revoked; treat it as stolen"),
+        ("split", "a revoked key may still work here or on n3; compare `qd operators --via HOST`"),
+    ):
+        yield subject, played("defects", {**about(2), "subject": subject, "reason": reason}, [])
 
 
 def check_cases() -> Iterator[Case]:

@@ -10,7 +10,7 @@ import pytest
 from agent.chain import Journal
 from agent.chain.admin.admin_state import Acked, AdminState, Grant, Revocation, parse_grant
 from agent.chain.hlc import BEGINNING, Position
-from agent.core.lists.unwatched import REVOKED_KEY, ack_id
+from agent.core.lists.defects import REVOKED_KEY, ack_id
 from agent.core.ops.message import build_op, decode_op, new_ulid
 from agent.core.ops.operators_file import Operator, Operators
 from agent.mesh.access.authority import Authority, KeyUses
@@ -231,7 +231,7 @@ def is_reported(uses: KeyUses, node_s: int = 0, acks: dict[str, Acked] | None = 
     at = Position(NOW_MS + node_s * 1000, 0, 0, 0)
     cut = Revocation(key, BEGINNING, "ann", new_ulid(NOW_MS, bytes(10)), at)
     uses.update(AdminState(cuts={key: cut}, acks=acks or {}))
-    return bool(uses.unread())
+    return bool(uses.problems())
 
 
 @pytest.mark.parametrize(

@@ -15,9 +15,9 @@ import msgspec
 from agent.core.api.alerts import TEST_ALERT, AlertTestRequest
 from agent.core.lists.alerts import ALERTS, ListedAlert
 from agent.core.lists.checks import CHECKS
+from agent.core.lists.defects import DATA_LOSS, DATA_LOSS_ACK, DEFECTS, REVOKED_KEY, ack_id
 from agent.core.lists.list_spec import Row
 from agent.core.lists.listing import Listing, Query
-from agent.core.lists.unwatched import DATA_LOSS, DATA_LOSS_ACK, REVOKED_KEY, UNWATCHED, ack_id
 from agent.spec.selector import ALL_HOSTS
 from discovery.errors import Refused
 from discovery.wording import some_names
@@ -227,15 +227,15 @@ def ack(scope: Scope, ids: tuple[str, ...], reason: str | None) -> int:
       qd ack k3f9a2
     """
     if ids in ((DATA_LOSS,), (REVOKED_KEY,)):
-        return run_async(_ack_gap(scope, ids[0], reason_field("ack", reason)))
+        return run_async(_ack_defect(scope, ids[0], reason_field("ack", reason)))
     return run_async(_ack(scope, ids, reason_field("ack", reason)))
 
 
-async def _ack_gap(scope: Scope, subject: str, reason: Fields) -> int:
+async def _ack_defect(scope: Scope, subject: str, reason: Fields) -> int:
     """Ends the reports with this subject in each mesh. Without one, DATA_LOSS dismisses those about damaged files."""
     async with await scope.attach() as client:
-        gaps = (await client.fetch(UNWATCHED, Query(mesh=scope.mesh))).typed_rows()
-        acks = {(str(gap.mesh), ack_id(subject, gap.node_id)) for gap in gaps if gap.subject == subject}
+        rows = (await client.fetch(DEFECTS, Query(mesh=scope.mesh, brief=True))).typed_rows()
+        acks = {(str(row.mesh), ack_id(subject, row.node_id)) for row in rows if row.subject == subject}
         if not acks and subject == REVOKED_KEY:
             raise Refused("unknown", f"{subject}: no running host reports the use of a revoked key")
         ops = [
