@@ -238,8 +238,9 @@ async def delete_expired(components: Components) -> None:
         lambda: write_in_order(failed_commands.delete_old, components.resources.context.folder.path),
         workload.jobs.forget_unlisted,
         workload.last_copies.delete_old,
-        lambda: write_in_order(workload.data.store.delete_abandoned, time.time()),
     ]
+    if not workload.data.lost_files():  # the quarantine has what is left of them
+        steps.append(lambda: write_in_order(workload.data.store.delete_abandoned, time.time()))
     if not chains.spec_missing:  # without the spec, every daemon would appear to be removed
         steps += [workload.engine.daemons.delete_former, lambda: workload.snapshots.delete_old(chains.spec)]
     for step in steps:

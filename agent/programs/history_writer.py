@@ -27,7 +27,8 @@ from discovery.time_units import HOUR_MS
 STORE_VITALS_EVERY_S = 60.0
 RECORDS_PER_HOUR = 256
 """Upper estimate of an idle node's journal records per hour. A busier node needs up to MAX_RECORDS_READ."""
-MAX_RECORDS_READ = 4_096
+MAX_RECORDS_READ = 16_384
+"""Covers the week for which a jump of the clock holds back the rollups."""
 REPEAT_DAEMONS_EVERY_H = 6
 """Hours between repeated records of an unchanged daemon, because replicas read only the end of the history."""
 MAX_REASON_CHARS = 4096
@@ -94,9 +95,7 @@ class HistoryWriter:
         self._journal.append(VITALS_KIND, {**body, "running": running, "total": total}, at_ms=at_ms)
         if self._hour != at_ms // HOUR_MS:
             self._hour = at_ms // HOUR_MS
-            # A rollup under a wrong date would displace the older hours. The next one catches up.
-            if not CLOCK.has_just_jumped():
-                self._store_hours(at_ms)
+            self._store_hours(at_ms)
             if self._hour % REPEAT_DAEMONS_EVERY_H == 0:
                 for daemon in self._daemons.values():
                     self._journal.append(DAEMON_KIND, daemon, at_ms=at_ms)
@@ -106,8 +105,9 @@ class HistoryWriter:
 
         The averages are computed from the per-minute load records that the previous rollup doesn't cover.
         """
+        is_held = CLOCK.has_just_jumped()
         # Try a short read first, and read further back only if it doesn't reach the last rollup.
-        for count in (RECORDS_PER_HOUR, MAX_RECORDS_READ):
+        for count in (RECORDS_PER_HOUR, MAX_RECORDS_READ // 8, MAX_RECORDS_READ):
             times_ms = []
             loads = []
             newest_rollup = None
@@ -122,11 +122,12 @@ class HistoryWriter:
                 self._last_rollup = parse_rollup(newest_rollup.body)
             since_ms = self._last_rollup.hour * HOUR_MS if self._last_rollup is not None else 0
             has_read_whole_journal = len(times_ms) < count
-            if has_read_whole_journal or times_ms[0] < since_ms:
+            if has_read_whole_journal or times_ms[0] < since_ms or (is_held and since_ms):
                 break
         # Each sample is a tuple that starts with its timestamp.
         loads = [load for load in loads if load[0] >= since_ms]
-        rollup = extend_rollup(self._last_rollup or Rollup(), loads, now_ms)
+        # A wrong date would displace the older hours. Repeat the last rollup, because readers need a recent one.
+        rollup = self._last_rollup if is_held else extend_rollup(self._last_rollup or Rollup(), loads, now_ms)
         if rollup is not None:
             self._last_rollup = rollup
             self._journal.append(ROLLUP_KIND, msgspec.structs.asdict(rollup), at_ms=now_ms)

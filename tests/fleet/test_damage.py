@@ -13,10 +13,14 @@ from typing import Any
 
 import pytest
 
+from agent.chain.admin.access_record import signed_record
+from agent.mesh.admission.access_file import AccessFile
+from agent.process.event_log import wall_ms
 from agent.process.home import read_identity
 from agent.secrets.envelope import unseal
 from tests.fleet.alert_receiver import AlertReceiver
 from tests.fleet.harness import Agent, Fleet
+from tests.fleet.machines import MESH, Site, fingerprint, lock_out, role_at, wait_for_role
 from tests.fleet.node_files import node_folder
 from tests.fleet.test_secrets import set_secret, values_on
 from tests.waiting import eventually, wait_until
@@ -153,8 +157,39 @@ def test_each_damaged_file_is_recovered_or_its_loss_is_reported(
         agent.start().wait("node.ready")
         eventually(lambda path=path: assert_recovered_or_reported(path), 45)
         kill(agent)
+        # SQLite deletes its own logs, and a file without its metadata moves to the quarantine.
+        intact = {each.name for each in files if each != path and ".db" not in each.name}
+        assert intact <= {each.name for each in folder.rglob("*")}
         shutil.rmtree(folder)
         shutil.copytree(snapshot, folder)
+
+
+def test_damaged_access_file_of_a_lone_host_lets_no_revoked_key_or_removed_host_in(site: Site) -> None:
+    web_1, web_2 = site.deploy("web-1", "web-2")
+    bob, eve = site.new_key("bob"), site.new_key("eve")
+    for key in (bob, eve):
+        site.desk.grant(key, "admin")
+    web_2.own.stop()
+    lock_out(site.desk, "forget", "web-2")
+    site.desk.ok("operators", "revoke", "bob", "--yes")
+    # A revocation that the host gets only in an exchange isn't in its admin chain.
+    fields = {"fingerprint": fingerprint(eve), "last": [wall_ms(), 0, "0" * 16, 0]}
+    record = signed_record(read_identity(site.desk.key, "key"), "revoke_operator", MESH, fields, wall_ms())
+    assert AccessFile(site.desk.files, MESH).add([record]).added
+    site.desk.ok("nodes")
+    wait_for_role([web_1.own], eve, None)
+    file = AccessFile(web_1.files, MESH)
+    removed_key = web_2.files.node_dir(MESH, "web-2") / "identity_ed25519"
+
+    for damage in DAMAGES.values():
+        web_1.own.stop()
+        before = file.read()
+        damage(file.path)
+        web_1.own.start().wait("node.ready")
+        # Only logins are tried, because any `qd` command would bring the records back.
+        assert [role_at(web_1.own, key) for key in (bob, eve, site.desk.key)] == [None, None, "admin"]
+        assert role_at(web_1.own, removed_key, "member") is None
+        wait_until(lambda before=before: file.read().ids == before.ids, "the file is restored")
 
 
 def lose(agent: Agent, pattern: str) -> None:

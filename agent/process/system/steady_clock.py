@@ -200,7 +200,7 @@ def _after_boot(saved: ClockState, now: Clocks) -> ClockState:
             now.boot, now.boottime_ms, saved.at_ms, is_estimate=True, held_until_ms=saved.held_until_ms
         )
     # A long downtime may also be a wrong date, which time synchronisation will soon correct.
-    held_until_ms = max(saved.held_until_ms, now.wall_ms + PROBATION_MS if downtime_ms > DAY_MS else 0)
+    held_until_ms = max(saved.held_until_ms, now.wall_ms + PROBATION_MS if downtime_ms >= JUMP_MIN_MS else 0)
     # A host that is never up for a whole probation must still report what it has missed.
     off_ms = 0 if saved.downtime_ms else max(0, downtime_ms - now.boottime_ms)
     return ClockState(now.boot, now.boottime_ms, now.wall_ms, held_until_ms=held_until_ms, downtime_ms=off_ms)

@@ -6,13 +6,18 @@ from collections.abc import Sequence
 from types import SimpleNamespace
 from typing import Any, cast
 
+import pytest
+
+from agent.chain.journal.load_rollup import ROLLUP_KIND, parse_rollup
 from agent.chain.journal.postmortem import DAEMON_KIND
 from agent.chain.record import DISPATCHED, Record
 from agent.core.failure_record import FailureRecord
 from agent.core.host_metrics import metric_fields
+from agent.programs import history_writer
 from agent.programs.history_writer import HistoryWriter
 from agent.programs.reconciler.snapshot import SnapshotBuilder
 from discovery.member import Vitals
+from discovery.time_units import DAY_MS, HOUR_MS, MINUTE_MS
 from tests.agent.programs.reconciler.simulated_node import SimulatedNode
 
 
@@ -48,6 +53,35 @@ def test_stored_load_has_the_fullest_disk_and_the_mean_traffic_of_its_minute() -
     history.writer.store_vitals()
     body = history.records[-1][1]
     assert body["disk"] == 0.95 and metric_fields(body["figures"])["net_out_bytes_s"] == 3000
+
+
+@pytest.mark.slow
+def test_hourly_load_has_no_gap_after_a_clock_jump_and_a_restart(monkeypatch: pytest.MonkeyPatch) -> None:
+    records: list[Record] = []
+    start_ms = now_ms = 20_000 * DAY_MS
+
+    def append(kind: str, body: Any, at_ms: int) -> None:
+        records.append(
+            Record(id=1, kind=kind, emitted_at_ms=at_ms, disposition=DISPATCHED, prev=bytes(32), body=body)
+        )
+
+    def run_agent(duration_ms: int, *, has_jumped: bool) -> None:
+        nonlocal now_ms
+        monkeypatch.setattr(history_writer.CLOCK, "has_just_jumped", lambda: has_jumped)
+        journal = SimpleNamespace(append=append, iter_tail=lambda count: records[-count:])
+        writer = HistoryWriter(cast(Any, journal), counts=lambda: (0, 0), pid_of=lambda daemon: None)
+        for _ in range(duration_ms // MINUTE_MS):
+            writer.record_vitals(Vitals(500))
+            writer.store_vitals()
+            now_ms += MINUTE_MS
+
+    monkeypatch.setattr(history_writer, "wall_ms", lambda: now_ms)
+    run_agent(DAY_MS, has_jumped=False)
+    run_agent(7 * DAY_MS, has_jumped=True)
+    assert ROLLUP_KIND in {record.kind for record in records[-120:]}, "readers search only the last hours"
+    run_agent(HOUR_MS, has_jumped=False)
+    rollup = parse_rollup([record for record in records if record.kind == ROLLUP_KIND][-1].body)
+    assert rollup is not None and rollup.from_ms == start_ms and rollup.in_hours == b"\xff" * 8 * 24
 
 
 def test_daemon_is_stored_only_when_its_state_changed() -> None:
