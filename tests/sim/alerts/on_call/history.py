@@ -23,6 +23,8 @@ EVENINGS = (
     ("Australia/Lord_Howe", "2026-04-04 22:00"),
 )
 """Each is a few hours before a clock change."""
+RARE_KINDS = {3: "loss", 7: "key"}
+"""The kind of subject that also breaks in a history, by the last digit of its seed."""
 THEMES = (
     *[("disk",)] * 3,
     *[("check",), ("unit",), ("unit", "check")] * 2,
@@ -30,7 +32,7 @@ THEMES = (
     ("life", "check", "unit"),
     ("life", "disk", "boot"),
     ("drive", "gap", "oom"),
-    tuple(LEVELS),
+    tuple(kind for kind in LEVELS if kind not in RARE_KINDS.values()),
 )
 """The kinds of subject that break in one history."""
 STEPS = 16
@@ -45,7 +47,10 @@ class History:
         self._rng = random.Random(seed)
         timezone, evening = self._rng.choice(EVENINGS)
         start = datetime.fromisoformat(evening).replace(tzinfo=ZoneInfo(timezone))
-        self.scene = Scene(timezone, round(start.timestamp() * 1000), self._rng.choice(THEMES))
+        kinds = self._rng.choice(THEMES)
+        if seed % 10 in RARE_KINDS:
+            kinds += (RARE_KINDS[seed % 10],)
+        self.scene = Scene(timezone, round(start.timestamp() * 1000), kinds)
         self.scene.has_guest = seed % 4 == 0
         self.world = OnCallWorld(random.Random(f"delays {seed}"), self.scene)
         self.manual = Manual(self.scene)

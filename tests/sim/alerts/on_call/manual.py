@@ -74,6 +74,8 @@ CONDITIONS = {
         "drive", lambda scene, drive: drive.level and _is_watched(scene, drive)
     ),
     "unwatched lost:yes": Condition("gap", lambda scene, gap: gap.level and _is_watched(scene, gap)),
+    "defects subject:data-loss": Condition("loss", lambda scene, loss: loss.level),
+    "defects subject:revoked-key": Condition("key", lambda scene, key: key.level),
     "failures source:boot": Condition("boot", lambda scene, boot: boot.level),
     "failures source:oom": Condition("oom", lambda scene, kill: kill.level),
 }
@@ -87,6 +89,8 @@ BUILTIN = {
     "check failed": {"when": "checks state:down"},
     "check warning": {"when": "checks state:warning,partial", "severity": "warning", "for": 600},
     "not watched": {"when": "unwatched lost:yes", "severity": "warning", "for": 900},
+    "data lost": {"when": "defects subject:data-loss"},
+    "revoked key used": {"when": "defects subject:revoked-key"},
 }
 """A `for` of less than a tick is left out."""
 CUSTOM = {"my host": "life", "my unit": "unit", "disk a": "disk", "disk b": "disk", "my site": "check"}

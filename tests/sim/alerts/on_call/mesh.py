@@ -43,6 +43,8 @@ VIEW_OF_KIND = {
     "gap": "unwatched",
     "boot": "failures",
     "oom": "failures",
+    "loss": "defects",
+    "key": "defects",
 }
 INCIDENT_SERVICE = "pager"
 """The contact that takes no digests."""
@@ -282,6 +284,10 @@ def _rows_of(world: OnCallWorld, subject: Subject) -> list[dict[str, Any]]:
                 "reason": "no answer",
             }
             row["since_ms"] = world.age_ms(subject, level)
+        case "loss" if level:
+            row = {"subject": "data-loss", "reason": f"{level} secrets"}
+        case "key" if level:
+            row = {"subject": "revoked-key", "reason": "bob changed this host"}
         case "boot" | "oom" if level:
             at_s = subject.since_tick * TICK_S
             row = {

@@ -23,6 +23,8 @@ LEVELS = {
     "gap": (0, 1),
     "boot": (0, 1),
     "oom": (0, 1),
+    "loss": (0, 1, 2),  # number of lost secrets
+    "key": (0, 1),  # a revoked key was used
 }
 """The states of each kind of subject, starting with the healthy one."""
 EVENTS = ("boot", "oom")

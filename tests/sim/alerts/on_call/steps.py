@@ -18,6 +18,7 @@ from agent.alerts.wiring import alert_doctor
 from agent.chain.admin import admin_state
 from agent.chain.admin.admin_state import Acked, Desired, Ended, Planned
 from agent.chain.hlc import BEGINNING
+from agent.core.lists.defects import DATA_LOSS_ACK
 from agent.programs.commit_checks import CommitChecks
 from agent.spec.parser import read_spec
 from discovery.errors import Refused
@@ -72,6 +73,7 @@ class Steps:
         weights: dict[Step, int] = {
             self._change_subject: 30,
             self._ack: 6,
+            self._accept_loss: 4 if "loss" in self._kinds else 0,
             self._silence_alert: 6,
             self._silence_filter: 3,
             self._end_silence: 1,
@@ -219,6 +221,17 @@ class Steps:
         incident.is_acked = True
         self._change_admin("ack", acks=self._world.admin.acks | {alert.id: Acked("op", self._world.now.ms)})
         return f"ack {alert.id}: {incident}"
+
+    def _accept_loss(self) -> str:
+        """Runs `qd ack data-loss`, which ends the reports of the running hosts."""
+        for host in TARGETS:
+            loss = self._scene.subject("loss", host)
+            if loss.level and not self._scene.is_off(host):
+                self._set_level(loss, 0)
+        self._change_admin(
+            "ack", acks=self._world.admin.acks | {DATA_LOSS_ACK: Acked("op", self._world.now.ms)}
+        )
+        return "the loss is accepted"
 
     def _silence_alert(self) -> str | None:
         if (chosen := self._choose_alert()) is None:
