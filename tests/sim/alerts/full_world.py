@@ -27,7 +27,11 @@ from agent.checks.reports import Probed
 from agent.core.lists.checks import ANSWERED, CONNECT, REFUSED
 from agent.core.lists.listing import Listing, Query
 from agent.core.reading import Reading
+from agent.host.services.expectations import Boot, Expectations
 from agent.host.services.failing import FailingServices
+from agent.host.services.guests import guest_expectations
+from agent.host.services.guests.failed_backups import FailedBackups
+from agent.host.services.guests.guest import Backup
 from agent.host.services.restart_loops import Crash, repeated_crashes, with_repeated_crashes
 from agent.host.services.service import UNKNOWN_CRASH_REASON, Service, mark_stale, with_crash
 from agent.jobs.image_jobs import muted_services
@@ -49,8 +53,10 @@ GIB = 1 << 30
 @dataclass(eq=False)
 class FullHost(Host):
     wrong: dict[str, float] = field(default_factory=dict)
-    """Since when each thing is wrong: `unit`, `loop`, `disk`, `no room`, `site`, `systemd`."""
+    """Since when each thing is wrong: `unit`, `loop`, `backup`, `disk`, `no room`, `site`, `systemd`."""
     removed: set[str] = field(default_factory=set)
+    expectations: Expectations = field(default_factory=Expectations)
+    """Outlasts the agent, as its journal does."""
     is_slow: bool = False
     clock_ms: int = 0
     """Error of its clock."""
@@ -87,6 +93,7 @@ class FullAgent(Agent):
         self.failing, self.aggregator = FailingServices(()), Aggregator()
         self.units = Reading[list[Service]]("systemd", [], lambda: world.now_s)
         self.containers = Reading[list[Service]]("podman", [], lambda: world.now_s)
+        self.backups = FailedBackups("proxmox", host.expectations)
         self.services: list[Service] = []
         self.read_s = -math.inf
         self.probes: dict[tuple[int, int], TimedResult] = {}
@@ -192,7 +199,19 @@ class FullAgent(Agent):
             else:
                 reading.succeed([row] * (what not in host.removed) + workers * (what == "unit"))
         found = [mark_stale(row, each.ago_ms) for each in (self.units, self.containers) for row in each.value]
-        return self.failing.evaluate(found, now_s)
+        return self.failing.evaluate([*found, *self._read_backups()], now_s)
+
+    def _read_backups(self) -> list[Service]:
+        """Backs up guest 100 at each poll, until the guest is removed."""
+        now_s = self.world.now_s
+        failed = {"100": "no space left on device"} if "backup" in self.host.wrong else {}
+        backup = Backup(str(now_s), "100", has_succeeded=not failed, saved=(), failed=failed)
+        moment = guest_expectations.Moment(Boot("boot", 0), self.now.ms, now_s)
+        if "backup" in self.host.removed:
+            self.backups.update([], [], moment)
+        else:
+            self.backups.update([backup], ["100"], moment)
+        return self.backups.rows()
 
     # --- what the mesh says
 

@@ -25,18 +25,25 @@ YEAR_MS = 365 * 86_400_000
 BOUNDS_S = {
     "unit": bounds.bound_s("service failed", 2 * bounds.LIST_S),
     "loop": bounds.bound_s("service failed", 3 * CRASH_EVERY_S + 2 * bounds.LIST_S),
+    "backup": bounds.bound_s("service failed", 2 * bounds.LIST_S),
     "disk": bounds.bound_s("disk full", bounds.DISK_S),
     "no room": bounds.bound_s("disk full", bounds.DISK_S),
     "site": bounds.bound_s("check failed", bounds.check_notice_s(EVERY_S) + bounds.LIST_S),
     "systemd": bounds.bound_s("not watched", bounds.UNWATCHED_S, UNWATCHED_FOR_S),
     "turn": bounds.bound_s("job failed", bounds.LIST_S),
 }
-TROUBLES = ("unit", "loop", "disk", "site", "systemd")
+TROUBLES = ("unit", "loop", "backup", "disk", "site", "systemd")
 CIRCUMSTANCES = (
     *("calm", "slow host", "another host dead", "only survivor", "wrong clock", "job", "hanging job", "ack"),
     *("sender restarts", "sender changes", "agent stopped", "image job", "failed image job"),
 )
-SUBJECTS = {"nginx.service": "unit", "shop": "loop", "/srv": "disk", "systemd": "systemd"}
+SUBJECTS = {
+    "nginx.service": "unit",
+    "shop": "loop",
+    "vzdump-100": "backup",
+    "/srv": "disk",
+    "systemd": "systemd",
+}
 LAG_S = 150.0
 """Time after its cure in which a trouble may still be reported."""
 LASTS_S = 260.0
