@@ -8,6 +8,7 @@ from typing import Any
 LEVEL_0_6 = 6
 VALUES_PER_SLOT = 5
 FULLY_MEASURED = b"\xff"
+RULES_OF_0_8 = ("check warning", "data lost", "revocation refused", "revoked key used")
 
 
 def pin_meaning(body: dict[str, Any]) -> None:
@@ -50,10 +51,20 @@ def add_turn_time(body: dict[str, Any]) -> None:
 
 
 def upgrade_alerts(body: dict[str, Any]) -> None:
-    """Converts the alerts that 0.2.0 and 0.3.0 wrote."""
-    for alert in body.get("alerts") or ():
+    """Converts the alerts of releases before 0.8.0, whose records have no level."""
+    if "level" in body:
+        return
+    body["alerts"] = [alert for alert in body.get("alerts") or () if not _ends_unknown_rule(alert)]
+    for alert in body["alerts"]:
         _add_deliveries(alert)
         _add_cause(alert)
+
+
+def _ends_unknown_rule(alert: dict[str, Any]) -> bool:
+    """While 0.7.0 is the notifier, it resolves the alerts of the built-in rules that it lacks, as if they were removed."""
+    return alert["name"] in RULES_OF_0_8 and alert.get("end", "").endswith(
+        "its alert was removed from the spec"
+    )
 
 
 def _add_deliveries(alert: dict[str, Any]) -> None:

@@ -22,6 +22,7 @@ from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError, Refused, RemoteError
 from discovery.identity import node_id
 from discovery.member import Member
+from discovery.versions import LEVEL
 
 logger = logging.getLogger(__name__)
 
@@ -113,7 +114,7 @@ class AlertStore:
             for batch in record_batches(changed):
                 known = self._known_alerts.alerts
                 merged = [merge_records(alert, known.get(alert.id, alert)) for alert in batch]
-                body = {"alerts": [msgspec.to_builtins(alert) for alert in merged]}
+                body = {"alerts": [msgspec.to_builtins(alert) for alert in merged], "level": LEVEL}
                 try:
                     await self._chains.replicas.commit(ALERTS, RECORD_KIND, body, timeout_s=COMMIT_WAIT_S)
                 except Refused as error:

@@ -1,4 +1,4 @@
-"""Tests that the alerts of 0.2.0 and 0.3.0 continue where their last notifier stopped."""
+"""Tests that the alerts of earlier releases continue where their last notifier stopped."""
 
 from copy import deepcopy
 
@@ -59,3 +59,14 @@ def test_only_the_death_of_the_host_becomes_the_cause(fields, cause):
 def test_current_alert_is_unchanged(fields):
     alert = OF_0_2_0 | {"state": "degraded", "text": "api is dead"} | fields
     assert upgraded(alert) == {"alerts": [alert]}
+
+
+@pytest.mark.parametrize(
+    ("name", "writer", "is_kept"),
+    [("check warning", {}, False), ("check warning", {"level": 8}, True), ("my rule", {}, True)],
+)
+def test_0_7_0_cannot_resolve_an_alert_of_a_rule_that_it_lacks(name, writer, is_kept):
+    end = "shop is no longer watched after 12 min: its alert was removed from the spec"
+    body = {"alerts": [OF_0_2_0 | {"name": name, "over_ms": 3, "removed": True, "end": end}], **writer}
+    upgrade_alerts(body)
+    assert bool(body["alerts"]) == is_kept
