@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+import re
+from collections.abc import Sequence
+from pathlib import PurePosixPath
 
 from msgspec.structs import replace
 
@@ -32,6 +34,7 @@ LAST_LINE_MS = 900_000
 KILLED_BEFORE_MS = 180_000
 MEMORY_TIGHT = 0.8
 LARGEST_NAMED = 3
+ABSOLUTE_PATH = re.compile(r"(?<![\w/.:])/[\w/.@+-]*")
 
 
 def is_about_service(alert: Alert) -> bool:
@@ -40,10 +43,13 @@ def is_about_service(alert: Alert) -> bool:
 
 def change_lines(changes: Sequence[Row], alert: Alert, *, is_guest: bool = False) -> list[str]:
     """Returns the line about the change of a host that may have caused an alert."""
-    kinds = _kinds_that_cause(alert)
+    if alert.worse_ms is not None:
+        return []  # The first notification has named it, and it doesn't explain why the problem got worse.
     related = (decode_row(RelatedChange, row) for row in changes)
     rows = (
-        replace(row, text="the spec") if row.kind == "spec" else row for row in related if row.kind in kinds
+        replace(row, text="the spec") if row.kind == "spec" else row
+        for row in related
+        if _can_cause(row, alert)
     )
     service = alert.subject if is_about_service(alert) else ""
     error = alert.text if alert.state not in STATE_PHRASES else ""
@@ -53,18 +59,19 @@ def change_lines(changes: Sequence[Row], alert: Alert, *, is_guest: bool = False
     return [f"Changed: {hint}"] if hint else []
 
 
-def _kinds_that_cause(alert: Alert) -> Collection[str]:
-    """Returns the kinds of host change that could have caused the alert."""
+def _can_cause(change: RelatedChange, alert: Alert) -> bool:
     if alert.state in STATE_PHRASES:
-        return ("command", "copy")  # No setting or package fills a disk.
+        # No setting or package fills a disk. Timing proves nothing either, because a disk is read only now and then.
+        paths = map(PurePosixPath, ABSOLUTE_PATH.findall(change.text or ""))
+        is_on_disk = any(path.is_relative_to(alert.subject) for path in paths)
+        return is_on_disk and change.kind in ("command", "copy")
     if alert.state == FAILING:
-        return ("disk", "kernel")  # Nor does either wear out a drive.
-    kinds = set(KINDS) - {"boot"}  # A boot explains nothing.
-    if alert.cause != DAEMON:
-        kinds.discard("spec")  # A new spec can only break a service.
-    if alert.is_event:
-        kinds.discard("disk")
-    return kinds
+        return change.kind in ("disk", "kernel")  # Nothing else wears out a drive.
+    if change.kind == "spec":
+        return alert.cause == DAEMON  # A new spec can only break a service.
+    if change.kind == "disk":
+        return not alert.is_event
+    return change.kind in KINDS and change.kind != "boot"  # A boot explains nothing.
 
 
 def undo_lines(unconfirmed: Sequence[Row], node_id: str) -> list[str]:

@@ -33,7 +33,7 @@ def test_only_a_failed_daemon_or_unit_is_a_service(fields, expected):
         ("unit", {}, False),
         ("package", {}, True),
         ("kernel", {"state": "failing"}, True),
-        ("command", {"state": "full", "text": "no space left"}, True),
+        ("package", {"worse_ms": 1}, False),
     ],
 )
 def test_change_is_named_if_its_kind_can_cause_the_problem(kind, fields, is_named):
@@ -41,6 +41,22 @@ def test_change_is_named_if_its_kind_can_cause_the_problem(kind, fields, is_name
         bool(change_lines([{"kind": kind, "text": "x", "at_ms": 0}], replace(SERVICE, cause="", **fields)))
         == is_named
     )
+
+
+@pytest.mark.parametrize(
+    ("command", "mount", "is_named"),
+    [
+        ("dd if=/dev/zero of=/srv/data/big", "/srv/data", True),
+        ("umount /srv/data", "/srv/data", True),
+        ("fallocate -l 9G /big", "/", True),
+        ("sh -c 'while sleep 1; do date >/root/alive; done'", "/srv/data", False),
+        ("touch /srv/database /old/srv/data", "/srv/data", False),
+        ("curl https://localhost/x", "/", False),
+    ],
+)
+def test_command_is_blamed_for_a_file_system_only_if_it_names_a_path_there(command, mount, is_named):
+    alert = replace(SERVICE, cause="", subject=mount, state="full", text="no space left", began_ms=4000)
+    assert bool(change_lines([{"kind": "command", "text": command, "at_ms": 0}], alert)) == is_named
 
 
 @pytest.mark.parametrize(
