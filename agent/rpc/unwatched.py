@@ -180,7 +180,7 @@ class Unwatched:
         wants_contacts = not query.brief or any(row.kind == CONTACT for row in reported)
         contacts = await self._lists.gather(CONTACTS, Query()) if wants_contacts else Listing()
         return [
-            *check_rows(checks, with_undecided=query.all),
+            *check_rows(checks, reports.typed_rows(), with_undecided=query.all),
             *contact_rows(contacts, reported),
             *(row for row in reported if row.kind == TWINS),
         ]
@@ -252,7 +252,9 @@ def _waits_for_systemd(gap: UnreadSource, lost: Sequence[UnreadSource]) -> bool:
     return is_late and any(each.source in ("systemd", "systemd --user") for each in lost)
 
 
-def check_rows(checks: Listing, *, with_undecided: bool = False) -> Iterator[ListedUnwatched]:
+def check_rows(
+    checks: Listing, host_gaps: Iterable[ListedUnwatched] = (), *, with_undecided: bool = False
+) -> Iterator[ListedUnwatched]:
     """Yields `qd unwatched` rows that say whether each check is producing results.
 
     A row's state is SEEN if it is, IGNORED if the check is disabled, and by default UNSEEN. A check that runs a command
@@ -263,6 +265,7 @@ def check_rows(checks: Listing, *, with_undecided: bool = False) -> Iterator[Lis
         behind_uplink = msgspec.convert(checks.more.get(LINE_DOWN), LineDown).checks
     except msgspec.ValidationError:  # the key is missing while the uplink works
         behind_uplink = []
+    lost_on_hosts = {(gap.node_id, gap.reason) for gap in host_gaps if gap.lost}
     for check in CHECKS.parse(checks.rows):
         if check.kind == COMMAND:
             yield from _command_rows(check, with_undecided)
@@ -273,14 +276,15 @@ def check_rows(checks: Listing, *, with_undecided: bool = False) -> Iterator[Lis
             if with_undecided:
                 yield ListedUnwatched(subject=check.name, kind=CHECK)
         elif check.state == UNKNOWN and not has_host_rows:
+            has_host_gap = any((each.node_id, each.detail) in lost_on_hosts for each in check.results)
             yield ListedUnwatched(
                 subject=check.name,
                 reason=check.reason or "it has no result",
                 since_ms=check.since_ms,
                 lost=bool(check.lost),
                 kind=CHECK,
-                # Another alert already reports the cause: an offline host or a failed uplink.
-                explained=bool(check.away) or check.name in behind_uplink,
+                # Another alert already reports the cause: an offline host, a failed uplink or a lost permission.
+                explained=bool(check.away) or check.name in behind_uplink or has_host_gap,
             )
         else:
             yield ListedUnwatched(subject=check.name, kind=CHECK, state=SEEN)

@@ -8,6 +8,7 @@ from agent.core.lists.contacts import ListedContact
 from agent.core.lists.listing import Listing, UnreadSource
 from agent.core.lists.problem import Rank
 from agent.core.lists.unwatched import UNWATCHED, ListedUnwatched
+from agent.core.ops.probe_result import PING_NEEDS_GRANT
 from agent.rpc.unwatched import check_rows, contact_rows, source_rows
 from tests.agent.alerts.test_check_matches import check, on
 
@@ -35,6 +36,17 @@ def test_unknown_check_rings_only_if_no_dead_host_or_line_explains_it():
     ]
     found = check_rows(Listing(rows, more={"line_down": {"hosts": [], "checks": ["shop"]}}))
     assert [(row.subject, row.explained) for row in found] == [("api", False), ("nas", True), ("shop", True)]
+
+
+@pytest.mark.parametrize("could_ping_before", [True, False])
+def test_check_that_may_not_ping_rings_only_if_the_gap_of_its_host_does_not(could_ping_before):
+    (host,) = on(2)
+    result = {"node": "n2", "node_id": host["node_id"], "ok": False, "detail": PING_NEEDS_GRANT}
+    gap = ListedUnwatched(
+        subject="ping", reason=PING_NEEDS_GRANT, lost=could_ping_before, node_id=host["node_id"]
+    )
+    (row,) = check_rows(Listing([check("unknown", lost=True, results=[result])]), [gap])
+    assert row.explained == could_ping_before
 
 
 @pytest.mark.parametrize(
