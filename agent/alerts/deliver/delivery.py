@@ -313,13 +313,18 @@ class Delivery:
         alert = self._known.alerts.get(notice.alert.id, notice.alert)
         receivers = self._new_router().for_alert(alert)
         kinds = [notice.kind]
-        if (in_digest or notice.is_summary) and notice.kind == FIRING and not notice.alert.is_firing:
-            kinds.append(RESOLVED)  # The alert's line in the digest also says that it has resolved.
+        is_read_by_person = in_digest or notice.is_summary or not notice.receiver.is_for_programs
+        if is_read_by_person and notice.kind == FIRING and not notice.alert.is_firing:
+            kinds.append(RESOLVED)  # The text also says that the alert has resolved.
         aliases = [each for each in receivers if each.target == notice.receiver.target] or [notice.receiver]
         for kind in kinds:
             for alias in aliases:
                 alert = after_delivery(alert, Notice(notice.alert, kind, alias), self._name, now.ms)
-        return alert
+        contacts = self._tracker.state.contacts
+        versions = {
+            each.contact: contacts[each.contact].at_ms for each in aliases if each.contact in contacts
+        }
+        return replace(alert, contact_versions=alert.contact_versions | versions)
 
     def failed(self, message: Message, failure: SendFailure, now: Now) -> list[Alert]:
         """Records a failed delivery, and schedules a retry. Returns the alerts whose records must be written."""

@@ -161,6 +161,8 @@ class Alert(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Receivers whose alert this was while it fired. No others get it after it has resolved. None if unknown."""
     reasons: Annotated[dict[ShortText, ShortText], Meta(max_length=LISTED_MAX)] = {}
     """Why each receiver got the alert, or why it hasn't so far. Only shown to operators."""
+    contact_versions: Annotated[dict[ShortText, UnixMs], Meta(max_length=RECEIVERS_MAX)] = {}
+    """For each notified contact, the time at which the URL that got the notification had been stored."""
 
     @property
     def unmuted_since_ms(self) -> int:
@@ -245,14 +247,17 @@ def _merged_deliveries(alert: Alert, other: Alert) -> dict[str, Any]:
     # The record with the latest delivery (`told_ms`) supplies the sender (`by`).
     latest = other if (other.told_ms or 0) > (alert.told_ms or 0) else alert
     fields: dict[str, Any] = {"told_ms": latest.told_ms, "by": latest.by}
-    ours = alert.notified or {}
-    theirs = other.notified or {}
-    receivers = sorted(ours.keys() | theirs.keys())
-    if receivers:
-        fields["notified"] = {name: max(ours.get(name, 0), theirs.get(name, 0)) for name in receivers}
+    notified = _latest_times(alert.notified or {}, other.notified or {})
+    if notified:
+        fields["notified"] = notified
+    fields["contact_versions"] = _latest_times(alert.contact_versions, other.contact_versions)
     fields["ended"] = sorted({*alert.ended, *other.ended})
-    fields["told_over_ms"] = _closed_ms((alert, other), len(receivers), was_sent=latest.told_ms is not None)
+    fields["told_over_ms"] = _closed_ms((alert, other), len(notified), was_sent=latest.told_ms is not None)
     return fields
+
+
+def _latest_times(ours: Mapping[str, int], theirs: Mapping[str, int]) -> dict[str, int]:
+    return {name: max(ours.get(name, 0), theirs.get(name, 0)) for name in sorted({*ours, *theirs})}
 
 
 def _closed_ms(records: Iterable[Alert], notified_count: int, *, was_sent: bool) -> int | None:

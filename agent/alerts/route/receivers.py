@@ -92,8 +92,8 @@ class Receiver(NamedTuple):
 
     @property
     def is_for_programs(self) -> bool:
-        """True if software reads the notifications: a webhook or an incident service."""
-        return self.keeps_incidents or self.url.lower().startswith(("json", "xml", "form"))
+        """True if software reads the notifications: a program, a webhook or an incident service."""
+        return not self.takes_digests or self.url.lower().startswith(("json", "xml", "form"))
 
 
 async def _program_problem(program: str) -> str:

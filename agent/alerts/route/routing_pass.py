@@ -253,6 +253,10 @@ class RoutingPass:
 
     def _decide(self, alert: Alert, receiver: Receiver) -> Decision:
         notified_ms = (alert.notified or {}).get(name_of(receiver))
+        if notified_ms is not None and self._went_to_replaced_url(alert, receiver, notified_ms):
+            if not alert.is_firing:
+                return Skip("the alert went only to the contact's former URL")
+            notified_ms = None
         if alert.is_firing:
             decision = self._decide_firing(alert, receiver, notified_ms)
         elif notified_ms is None:
@@ -264,6 +268,12 @@ class RoutingPass:
         if alert.is_firing and not self._deadlines.has_passed(self._tracker.spec_changes.settled_ms(alert)):
             return holds.SPEC_CHANGED
         return self._check_routes(alert, receiver, is_first=notified_ms is None) or decision
+
+    def _went_to_replaced_url(self, alert: Alert, receiver: Receiver, notified_ms: int) -> bool:
+        """Returns True if the sender had missed the contact's new URL, as a host does while it is cut off."""
+        contact = self._tracker.state.contacts.get(receiver.contact)
+        version = alert.contact_versions.get(receiver.contact)
+        return contact is not None and version is not None and version < contact.at_ms < notified_ms
 
     def _check_routes(self, alert: Alert, receiver: Receiver, *, is_first: bool) -> Hold | Skip | None:
         """Returns why the spec's routes don't allow an otherwise due notification now, or None if they do."""
@@ -361,8 +371,7 @@ class RoutingPass:
         if self._deduplicator.is_resolved_with_duplicate(alert, receiver):
             return Skip("a duplicate alert reports the resolution")
         # A late resolution would mislead a person, whereas a program needs one for every alert id.
-        is_person = not receiver.is_for_programs and not receiver.program
-        if is_person and self._has_recurred(alert):
+        if not receiver.is_for_programs and self._has_recurred(alert):
             if any(name in (newer.notified or ()) for newer in self._known.firing_for(alert.key)):
                 return Skip("the problem has recurred, and was reported again")
             return holds.AGAIN

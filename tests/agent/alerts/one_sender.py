@@ -40,7 +40,7 @@ def rule(name: str, when: str, to: str = "a", **more: str) -> str:
 
 
 def receivers_for(alert: AlertRule) -> Iterator[Receiver]:
-    yield from (Receiver(name, f"json://127.0.0.1/{name}") for name in alert.to)
+    yield from (Receiver(name, f"json://127.0.0.1/{name}", contact=name) for name in alert.to)
     if alert.run:
         yield Receiver("run", program=tuple(alert.run))
 

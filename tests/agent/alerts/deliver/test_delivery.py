@@ -90,6 +90,44 @@ def test_receiver_that_was_down_hears_of_the_last_failure_only() -> None:
     assert "Delayed notification" in late and state == "over"
 
 
+def test_person_who_reads_that_an_alert_is_already_resolved_gets_no_resolution(monkeypatch) -> None:
+    monkeypatch.setattr(Receiver, "is_for_programs", False)
+    mesh = after_death(a=NO_ROUTE)
+    mesh.run(30)
+    mesh.change("alive", 2)
+    mesh.run(30)
+    mesh.restart()
+    mesh.failing.clear()
+    ((_, _, text),) = mesh.messages(60)
+    assert text.startswith("Delayed notification, already resolved") and mesh.known_alerts.unclosed() == []
+
+
+@pytest.mark.parametrize(
+    ("replaced_ms", "states", "titles"),
+    [
+        (-60_000, ["alive"], []),
+        (-60_000, ["dead", "alive"], [DOWN, BACK]),
+        (30_000, ["dead", "alive"], [BACK]),
+    ],
+    ids=["over", "still firing", "replaced afterwards"],
+)
+def test_alert_that_a_cut_off_sender_sent_to_a_replaced_url_does_not_count(
+    replaced_ms, states, titles
+) -> None:
+    mesh = after_death()
+    old = Contact("old", "ops", 1, (), "json", True)
+    new = replace(old, sha256="new", at_ms=mesh.now.ms + replaced_ms)
+    mesh.tracker.set_admin_state(AdminState(contacts={"a": old}))
+    assert mesh.titles(60) == [DOWN]
+
+    mesh.tracker.set_admin_state(AdminState(contacts={"a": new}))
+    received = []
+    for state in states:
+        mesh.change(state, 2)
+        received += mesh.titles(60)
+    assert received == titles and mesh.known_alerts.unclosed() == []
+
+
 def test_receiver_that_asks_for_a_pause_gets_it_and_then_one_message() -> None:
     mesh = Mesh(DAEMONS)
     mesh.failing["a"] = SendFailure("answered 429", 429, retry_after_s=90)
