@@ -49,6 +49,9 @@ async def launch(components: Components, stack: ComponentStack) -> None:
         handlers=workload.ops.applier,
     )
 
+    await network.catch_up.run_if_due()  # A restored host must not obey a key that was revoked meanwhile.
+    resources.times.end_step("access")
+
     subscribe(components, member_events, orders)
     stack.add(workload.host_failures)
     resources.tasks.of("reports").guard(workload.host_failures.begin)(

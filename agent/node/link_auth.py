@@ -168,6 +168,7 @@ class LinkAuth:
             if error.code == "unknown_key":
                 return None
             raise
+        self._access.require_undisputed()
         role = cast("Role", operator.role)
         return Login(
             "op",

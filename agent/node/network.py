@@ -7,6 +7,7 @@ from functools import partial
 import msgspec
 
 from agent.mesh.admission.access_sync import AccessSync
+from agent.mesh.admission.catch_up import CatchUp
 from agent.mesh.admission.key_rotation import KeyRotation
 from agent.mesh.admission.node_access import NodeAccess
 from agent.mesh.federation.federation import Federation
@@ -23,6 +24,8 @@ from agent.mesh.network.ssh_join import SshJoin
 from agent.node.component_stack import ComponentStack
 from agent.node.gossip import Gossip
 from agent.node.resources import NodeResources
+from discovery.member import Addr
+from discovery.versions import runs_this_version
 
 
 class Network(msgspec.Struct, frozen=True):
@@ -31,6 +34,7 @@ class Network(msgspec.Struct, frozen=True):
     connections: ConnectionPool
     access: NodeAccess
     access_sync: AccessSync
+    catch_up: CatchUp
     keys: KeyRotation
     advertised: AdvertisedAddrs
     seeds: Seeds
@@ -51,7 +55,16 @@ def make_network(resources: NodeResources, gossip: Gossip, stack: ComponentStack
     # The logins need the mesh keys, and the rotation of those keys needs the connections.
     connections = ConnectionPool(pool, context.identity, partial(usable_addrs, pool), lambda: keys.secrets())
     access = NodeAccess(context)
-    access_sync = AccessSync(access, swim, connections.call)
+
+    def known_addrs() -> list[Addr]:
+        records = [entry.record for entry in federation.inventory.all_entries()]
+        excluded = {addr for record in records if not runs_this_version(record) for addr in record.addrs}
+        return [
+            addr for addr in seeds.peer_cache.addrs() if addr not in excluded and pool.port.may_reach(addr)
+        ]
+
+    catch_up = CatchUp(access, context.identity, swim, known_addrs, resources.tasks.of("keys"))
+    access_sync = AccessSync(access, swim, connections.call, catch_up)
     stack.add(access_sync)
     keys: KeyRotation = KeyRotation(
         resources.key_file,
@@ -95,6 +108,7 @@ def make_network(resources: NodeResources, gossip: Gossip, stack: ComponentStack
         connections,
         access,
         access_sync,
+        catch_up,
         keys,
         advertised,
         seeds,

@@ -48,6 +48,7 @@ def _subscribe_to_membership(components: Components, member_events: MemberEvents
     )
     topics.incompatible_peer.subscribe(tasks.of("members").guard(member_events.report_incompatible))
     topics.members_changed.subscribe(
+        tasks.of("keys").retrying(network.catch_up.members_changed),
         tasks.of("federation").retrying(network.federation.members_changed),
         tasks.of("placement").retrying(workload.assignments.members_changed),
         tasks.of("copies").retrying(workload.data.members_changed),

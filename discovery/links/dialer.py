@@ -49,7 +49,9 @@ OnTouchNeeded = Callable[[str], None]
 """Called with the name of the key that waits for the user: its comment, else its fingerprint."""
 
 _BANNER = re.compile(r"([a-z_]{1,32}): ([^\r\n]{1,300})")
-_REFUSAL_CODES = frozenset({"revoked", "key_expired", "from_address", "principal", "certificate"})
+_REFUSAL_CODES = frozenset(
+    {"revoked", "key_expired", "from_address", "principal", "certificate", "unverified"}
+)
 """Codes of the reasons why a node refuses a key that it knows."""
 
 

@@ -17,10 +17,11 @@ from typing import NamedTuple
 
 from agent.chain.admin.access_record import AccessRecord
 from agent.chain.admin.access_set import AccessSet
+from agent.chain.admin.access_sides import merge_sides
 from agent.core.api.access import ACCESS, AccessRequest
 from agent.core.ops.op_args import Revoke
 from agent.mesh.access.authority import fingerprints_of
-from agent.mesh.admission.access_exchange import exchange_access
+from agent.mesh.admission.access_exchange import Draft, exchange_access
 from agent.mesh.admission.access_file import AccessFile
 from agent.mesh.admission.access_handover import with_first_operators
 from agent.process.home import Home, write_private
@@ -28,7 +29,6 @@ from discovery.error_log import log_and_ignore
 from discovery.errors import LocalError, QuarterdeckError, Refused, Unreachable
 from discovery.member import addr_text
 from discovery.wording import some_names
-from tui.client.access_sides import merge_sides
 from tui.client.client import Client, PrintLine
 from tui.client.routes import is_refusal, open_fastest_route, routes_to, say_hello
 from tui.client.stored_access import NodeRemoved, Origin, access_home
@@ -47,16 +47,6 @@ SSH_RESPONSE_TIMEOUT_S = 6.0
 VERIFIED_FOR_S = 30.0
 """Time for which a comparison counts, so that `qd import` doesn't repeat it for every secret."""
 CHOOSE_A_HOST = "choose a host that you trust with --via HOST"
-
-
-class Draft:
-    """An access set that takes a host's records without storing them."""
-
-    def __init__(self, access: AccessSet) -> None:
-        self.access = access
-
-    async def receive(self, records: list[AccessRecord]) -> None:
-        self.access = self.access.merged(records).access
 
 
 class Answer(NamedTuple):

@@ -20,6 +20,8 @@ class AccessRequest(msgspec.Struct, frozen=True):
     records: WireRecords = []
     refused: list[RecordId] = []
     """Those of the `known` records that the caller doesn't store."""
+    is_preview: bool = False
+    """True if the caller hasn't decided which of the `known` records it stores."""
 
 
 class AccessResponse(msgspec.Struct, frozen=True):

@@ -55,10 +55,11 @@ class MemberGate:
         pool.swim.admit_only(self)
 
     def admits(self, node: int) -> bool:
-        """Returns True if both this node and `node` are members."""
+        """Returns True if both this node and `node` are members, beyond dispute."""
         if not self._access.is_member(node):
             self._access.reload()  # A node of the same folder writes its admission just before it calls.
-        return self._access.is_member(node) and self._access.is_member(self._swim.local.id)
+        are_members = self._access.is_member(node) and self._access.is_member(self._swim.local.id)
+        return are_members and not self._access.dispute
 
     def admits_record(self, record: Record, sender: int | None, addr: Addr | None) -> bool:
         self._recognise(record)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Container, Iterable
+from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
 from agent.chain.admin.access_record import AccessRecord
@@ -19,6 +20,16 @@ class AccessStore(Protocol):
 
     async def receive(self, records: list[AccessRecord]) -> None:
         """Stores those of the records that the set accepts."""
+
+
+@dataclass
+class Draft:
+    """An `AccessStore` that takes a host's records without storing them."""
+
+    access: AccessSet
+
+    async def receive(self, records: list[AccessRecord]) -> None:
+        self.access = self.access.merged(records).access
 
 
 class Exchange(NamedTuple):

@@ -27,6 +27,7 @@ from agent.core.api.access import (
 )
 from agent.core.rights import ADMIN, KNOCK, OP
 from agent.mesh.admission.access_exchange import Exchange, exchange_access, first_page, to_wire_records
+from agent.mesh.admission.catch_up import CatchUp
 from agent.mesh.admission.node_access import NodeAccess
 from agent.mesh.inventory.inventory import Inventory
 from agent.process.event_log import wall_ms
@@ -56,15 +57,16 @@ SPLIT_ADVICE = "compare `qd operators --via HOST`, and run `qd deploy` for the h
 class AccessSync:
     """Exchanges this node's access records with its peers and clients."""
 
-    def __init__(self, own: NodeAccess, swim: Swim, call: Call[Member]) -> None:
+    def __init__(self, own: NodeAccess, swim: Swim, call: Call[Member], catch_up: CatchUp) -> None:
         self.own = own
+        self._catch_up = catch_up
         self._swim = swim
         self._call = call
         self._tasks = Tasks("keys", PEER_ERRORS)
         self._slots = asyncio.Semaphore(PARALLEL_CALLS)
         self._asked_at = BoundedDict[int, float]()
         self._differing: set[int] = set()
-        """The members with which the last exchange has left a difference."""
+        """The members with which the last exchange has left any difference."""
         self._refusing: set[int] = set()
         """The members that have refused a revocation or removal of this node. They may have another mesh key."""
         self._confirmed = BoundedDict[int, frozenset[bytes]]()
@@ -137,6 +139,8 @@ class AccessSync:
         return problems
 
     def split_problems(self) -> list[str]:
+        if self.own.dispute:
+            return [self.own.dispute]
         names = self._names_of(self._refusing)
         if not names:
             return []
@@ -181,6 +185,8 @@ class AccessSync:
 
     async def receive(self, node: int | None, addr: str | None, records: list[AccessRecord]) -> Merge:
         """Stores the records that a node, or a client without a node key, has sent from `addr`."""
+        if records:
+            await self._catch_up.run_if_due()
         if node is None or not self.own.is_member(node):
             names = {member.record.name for member in (self._swim.local, *self._swim.present.values())}
             return await self.add(records, Offer(addr, wall_ms(), names))
@@ -217,7 +223,7 @@ class AccessSync:
         if login.kind == KNOCK:  # The mesh key alone reads nothing.
             return AccessResponse([], lacking, problem)
         access = _visible_to(self.own, login.node)
-        if login.node is not None:
+        if login.node is not None and not request.is_preview:
             held = set(request.known).difference(request.refused)
             removals = frozenset(access.removal_ids)
             self._confirmed[login.node] = removals & held

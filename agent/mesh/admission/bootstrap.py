@@ -22,7 +22,6 @@ from agent.core.api.admission import JoinBundle, MeshPreview
 from agent.core.api.greet import SEEDS_MAX
 from agent.core.settings.option_parsers import host_port
 from agent.mesh.admission.access_file import AccessFile
-from agent.mesh.admission.access_handover import handed_over
 from agent.mesh.admission.genesis_file import load_genesis, require_genesis
 from agent.mesh.admission.key_replacement import CLIENT_KEY_COMMENT, replace_client_key
 from agent.mesh.admission.keyring import KeyFile, key_checksum, unpack_ring
@@ -293,6 +292,8 @@ def bundled_access(mesh: str, bundle: JoinBundle) -> AccessSet:
 
 
 def _store_access(home: Home, received: AccessSet) -> None:
+    from agent.mesh.admission.access_handover import handed_over  # a running agent never joins
+
     nodes = local_nodes(home, received.mesh)
     AccessFile(home, received.mesh).update(lambda own: handed_over(own, received, nodes))
 

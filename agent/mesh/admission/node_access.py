@@ -14,7 +14,7 @@ from agent.mesh.admission.access_file import AccessFile
 from agent.mesh.admission.genesis_file import restore_genesis
 from agent.process.system.disk_threads import is_stalled, write_in_order
 from discovery.error_log import log_and_ignore
-from discovery.errors import LocalError
+from discovery.errors import LocalError, Refused
 from discovery.identity import id_text
 from discovery.topic import Topic
 
@@ -36,6 +36,8 @@ class NodeAccess:
         self.stored = stored
         """The set as it is on disk."""
         self.write_problem: str | None = None
+        self.dispute: str | None = None
+        """The reason why the node trusts nobody, if its peers contradict each other. See `catch_up`."""
         self.changed: Topic[[]] = Topic()
 
     def is_member(self, node: int) -> bool:
@@ -44,8 +46,21 @@ class NodeAccess:
     def is_removed(self, node: int) -> bool:
         return id_text(node) in self.access.state.removed
 
+    def set_dispute(self, reason: str) -> None:
+        logger.warning("%s", reason)
+        self.dispute = reason
+        self.changed.publish()
+
+    def require_undisputed(self) -> None:
+        if self.dispute:
+            self.reload()
+        if self.dispute:
+            raise Refused("unverified", self.dispute)
+
     def apply(self, records: Iterable[AccessRecord], offer: Offer | None = None) -> Merge:
         """Adds the acceptable records in memory. The next `save` writes them."""
+        if self.dispute:
+            return Merge(self.access, [], [Refused("unverified", self.dispute)])
         merge = self.access.merged(records, offer)
         self._use(merge.access)
         return merge
@@ -99,6 +114,7 @@ class NodeAccess:
     def _use(self, access: AccessSet) -> None:
         if access is not self.access:
             self.access = access
+            self.dispute = None  # Only root can have changed the set, through its file.
             self.changed.publish()
 
 

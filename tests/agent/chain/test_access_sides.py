@@ -8,10 +8,10 @@ import pytest
 
 from agent.chain.admin.access_record import signed_record
 from agent.chain.admin.access_set import AccessSet
+from agent.chain.admin.access_sides import merge_sides
 from discovery.errors import Refused
 from discovery.identity import Identity
 from discovery.sshkey import pub_fingerprint
-from tui.client.access_sides import merge_sides
 
 OWNER, THIEF, COLLEAGUE = (Identity.generate() for _ in range(3))
 GENESIS = "".join(
