@@ -136,7 +136,7 @@ SERVICES = [
     Drill("unit-crashes-three-times", prepare=s.app_unit("Restart=always"),
           do=s.three_times("systemctl kill -s KILL app"), fix="systemctl restart app",
           rings=service_failed("app", "crashed 3 times", 140 + 10 + LIST_S), lasts_s=10),
-    *(Drill(f"{count}-units-fail", prepare=s.workers(count), do="systemctl kill -s KILL 'worker@*'",
+    *(Drill(f"{count}-units-fail", prepare=s.workers(count), do="kill -KILL $(pgrep -fx 'sleep 99999')",
             fix="systemctl reset-failed",
             rings=Rings("service failed", "service failed, web-3", "worker@", 0)) for count in (50, 500)),
     Drill("unit-loop-status-0", prepare=s.app_unit("Restart=always\nRestartSec=5"),

@@ -69,6 +69,13 @@ def test_flood_on_a_slow_host_alerts_in_time_and_costs_work_in_proportion(host, 
         await asyncio.sleep(10)
         assert host.work["calls"] < 60 * REVISITS_MAX
 
+        for name in names:
+            host.start(name)
+        await asyncio.sleep(20)
+        # The notifier asks for all of them, to resolve the alert.
+        report = await host.services.observe(True, names, usage=False)
+        assert [(row.state, row.ago_ms) for row in report.rows] == [("running", None)] * count
+
     play(host, scenario)
 
 

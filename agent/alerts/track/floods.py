@@ -20,6 +20,8 @@ from discovery.wording import counted, some_names
 SEPARATE_MAX = 5
 """Number of services of one host that can fail within TOGETHER_MS and still get an alert each."""
 TOGETHER_MS = MINUTE_MS
+LISTED_LATE_MS = 3 * MINUTE_MS
+"""Time that an overloaded host may need to list all services of a flood."""
 REJOIN_S = 180.0
 """Time that a new notifier needs to find the services of a firing flood again. Crash loops take that long to detect."""
 NAMES_MAX = 20
@@ -87,12 +89,8 @@ class Floods:
         """
         may_return = self._is_new(flood, now) or self._timers.is_resolution_delayed(flood.key, now)
         named = set(flood.daemons) if may_return else set()
-        rows = [
-            key
-            for key, start_ms in starts.items()
-            if abs(start_ms - flood.began_ms) <= TOGETHER_MS
-            or named.intersection(self._groups.rows[key].daemons)
-        ]
+        rows = self._failed_together(starts, flood.began_ms)
+        rows |= {key for key in starts if named.intersection(self._groups.rows[key].daemons)}
         if rows:
             self._move(rows, flood.key, starts, now)
 
@@ -115,9 +113,23 @@ class Floods:
             match = self._groups.rows[key]
             if self._timers.pending[key].until_s > now.s or not may_fire(key, match):
                 continue
-            rows = [other for other, other_ms in starts.items() if abs(other_ms - start_ms) <= TOGETHER_MS]
+            rows = self._failed_together(starts, start_ms)
             if len(rows) > 1:
                 self._move(rows, self._free_key(key[0], match.node_id), starts, now)
+
+    def _failed_together(self, starts: _Starts, began_ms: int) -> set[AlertKey]:
+        """Returns the pending rows that belong to a flood which began at `began_ms`.
+
+        An overloaded host lists many services late, and without the time of their failure.
+        """
+        undated = {key: at_ms for key, at_ms in starts.items() if self._groups.rows[key].since_ms is None}
+        crowded_ms = _crowded(sorted(undated.values()))
+        late = {key for key, at_ms in undated.items() if at_ms in crowded_ms}
+        return {
+            key
+            for key, start_ms in starts.items()
+            if abs(start_ms - began_ms) <= (LISTED_LATE_MS if key in late else TOGETHER_MS)
+        }
 
     def _free_key(self, rule: str, node_id: str | None) -> AlertKey:
         """Returns the first unused key for a flood on a host. Floods reuse keys, so that flapping is dampened."""
@@ -126,7 +138,7 @@ class Floods:
             key for key in keys if key not in self._timers.matches and not self._known.firing_for(key)
         )
 
-    def _move(self, rows: Sequence[AlertKey], flood: AlertKey, starts: _Starts, now: Now) -> None:
+    def _move(self, rows: set[AlertKey], flood: AlertKey, starts: _Starts, now: Now) -> None:
         began_ms = min(starts.pop(key) for key in rows)
         whole = _describe([self._groups.rows[key] for key in rows])._replace(since_ms=now.ms - began_ms)
         for key in rows:

@@ -191,6 +191,12 @@ class SystemdConnection:
             if row[2] != "not-found" and not PODMAN_CHECK.fullmatch(row[0])
         ]
 
+    async def unit(self, name: str) -> UnitRow:
+        """Loads a unit if necessary, and returns its state."""
+        path = await self.load_unit(name)
+        load, active, sub = await self.get_all(path, "Unit.LoadState", "Unit.ActiveState", "Unit.SubState")
+        return UnitRow(name, load, active, sub, path)
+
     async def unit_files(self) -> dict[Path, str]:
         """Lists the files of all installed services, with their state: `enabled`, `disabled`, …"""
         (listed,) = await self.call(ROOT, MANAGER, "ListUnitFilesByPatterns", "asas", [], ["*.service"])

@@ -38,7 +38,7 @@ from agent.host.services.systemd.unit_control import UnitControl, find_unit
 from agent.host.services.systemd.unit_crashes import units_changed_ns
 from agent.host.services.systemd.unit_details import UnitOutput, find_output
 from agent.host.services.systemd.unit_ends import monotonic_us
-from agent.host.services.systemd.unit_rows import UnitDescriber, with_installed_services
+from agent.host.services.systemd.unit_rows import UnitDescriber, brief_row, with_installed_services
 from agent.process.machine import machine
 from agent.process.masking import Source, mask
 from agent.process.system.path_calls import call_on_path
@@ -102,24 +102,30 @@ class SystemdServices:
         return report
 
     async def named(self, names: Iterable[str]) -> Report[Service]:
-        """Returns a row for each unit in `names` that exists, whatever its state."""
+        """Returns a row for each unit in `names` that exists, whatever its state.
+
+        The resolution of a flood asks for hundreds of units. Beyond REVISITS_MAX, only the states of loaded units are read.
+        """
         return await self._read("named", partial(self._list_named, names=names))
 
     async def _list_named(self, manager: SystemdConnection, names: Iterable[str]) -> list[Service]:
+        from agent.host.services.systemd.unit_sweep import REVISITS_MAX  # only for hosts with systemd
+
+        adopted = self._adopted_names()
         rows = []
-        for name in names:
-            if not name.endswith((SUFFIX, *OTHER_SUFFIXES)):
-                continue
+
+        async def describe(name: str) -> None:
             # A container's name may have a unit suffix, yet be invalid.
             with log_and_ignore(logger, "reading a unit by name", Refused):
-                path = await manager.load_unit(name)
-                load, active, sub = await manager.get_all(
-                    path, "Unit.LoadState", "Unit.ActiveState", "Unit.SubState"
-                )
-                if load == "not-found" and active == "inactive":
-                    continue
-                unit = UnitRow(name, load, active, sub, path)
-                rows.append(await self._describer.describe(manager, unit, self._adopted_names().get(name)))
+                unit = await manager.unit(name)
+                if unit.load != "not-found" or unit.active != "inactive":
+                    rows.append(await self._describer.describe(manager, unit, adopted.get(name)))
+
+        names = [name for name in names if name.endswith((SUFFIX, *OTHER_SUFFIXES))]
+        await asyncio.gather(*map(describe, names[:REVISITS_MAX]))
+        if others := set(names[REVISITS_MAX:]):
+            loaded = await manager.services(suffixes=(SUFFIX, *OTHER_SUFFIXES))
+            rows += [brief_row(unit, adopted.get(unit.name)) for unit in loaded if unit.name in others]
 
         wanted = {row.name for row in rows}
         if not rows:

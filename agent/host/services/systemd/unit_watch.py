@@ -97,7 +97,8 @@ class UnitWatch:
             has_few_details = name not in rows_by_name or row.state == "stopped"
             if has_few_details and (in_full or described_count < REVISITS_MAX):
                 described_count += 1
-                row = msgspec.structs.replace(await self._describe(manager, name), aliases=row.aliases)
+                described = await self._describer.describe(manager, await manager.unit(name), None)
+                row = msgspec.structs.replace(described, aliases=row.aliases)
             rows_by_name[name] = with_verdict(await self._with_loop(manager, row), verdicts.get(name))
         for name, reason in self._timers.hung_jobs().items():
             row = rows_by_name.get(name) or Service(name=name, kind="unit", state="failed")
@@ -105,11 +106,6 @@ class UnitWatch:
                 row, state="failed", health="unhealthy", reason=reason, bad=True, is_unreliable=True
             )
         return list(rows_by_name.values())
-
-    async def _describe(self, manager: SystemdConnection, name: str) -> Service:
-        path = await manager.load_unit(name)
-        load, active, sub = await manager.get_all(path, "Unit.LoadState", "Unit.ActiveState", "Unit.SubState")
-        return await self._describer.describe(manager, UnitRow(name, load, active, sub, path), None)
 
     async def _with_loop(self, manager: SystemdConnection, row: Service) -> Service:
         run = self._looping.get(row.name)

@@ -75,12 +75,16 @@ def test_services_that_recover_in_time_or_fail_on_other_hosts_do_not_count():
     assert len(mesh.titles(60)) == 6
 
 
-def test_failures_that_a_slow_host_lists_late_join_the_flood():
+@pytest.mark.parametrize(
+    ("has_ages", "late_count", "notifications"), [(True, 40, 0), (False, 40, 0), (False, 1, 1)]
+)
+def test_failures_that_a_slow_host_lists_late_join_the_flood(has_ages, late_count, notifications):
     mesh = Units()
     mesh.set_failed(range(10))
     assert len(mesh.titles(90)) == 1
-    mesh.set_failed(range(10, 50), ago_s=90)
-    assert mesh.titles(90) == []
+    mesh.has_ages = has_ages
+    mesh.set_failed(range(10, 10 + late_count), ago_s=90)
+    assert len(mesh.titles(90)) == notifications
 
 
 def test_flood_that_stays_open_hides_no_later_failure():
