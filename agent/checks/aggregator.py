@@ -352,8 +352,6 @@ class Aggregator:
         runs = self.runs_of(check)
         names = {key: hosts[key].name for key in (*runs, *required) if key in hosts}
         moved_ms = history.moves.get(schedule_checksum(check), 0)
-        if history.state != DOWN:
-            moved_ms = max(moved_ms, self.doubted_boot_ms)
         expected = self._expected_hosts(status, runs, now)
         past = HeartbeatHistory(history.known_ms, moved_ms, history.state == DOWN, expected, history.failed)
         verdict = evaluate_heartbeat(check, runs, names, required, past, now.ms)
@@ -363,6 +361,10 @@ class Aggregator:
             status.evaluate_by(verdict.until_ms, now)
 
         is_new_outage = verdict.state == DOWN and history.state != DOWN
+        if is_new_outage and self.doubted_boot_ms > moved_ms:
+            since_boot = past._replace(moved_ms=self.doubted_boot_ms)
+            if evaluate_heartbeat(check, runs, names, required, since_boot, now.ms).state != DOWN:
+                return Verdict(UNKNOWN, WAITING)
         if is_new_outage and now.s < self.settled_s and len(hosts) > 1:
             # Another host may have a successful run that hasn't arrived here yet.
             if status.verdict.state in CONCLUSIVE_STATES:

@@ -129,7 +129,6 @@ class SteadyClock:
         if self.state is not None:
             self.state.doubted_boottime_ms = self._read().boottime_ms
             self.state.is_estimate = False
-            self.state.downtime_ms = 0
             self._unconfirmed_ms = self.now_ms()
 
     def correct(self, mesh_ms: int) -> None:

@@ -116,9 +116,6 @@ def test_doubt_about_a_downtime_ends(host: Host, off_ms: int, doubted_ms: int) -
     host.run(1)
     assert not host.clock.doubted_boot_ms()
     host.reboot(off_ms, 0)
-    host.clock.confirm()
-    assert not host.clock.doubted_boot_ms(), "other hosts agree"
-    host.reboot(off_ms, 0)
     host.reboot(off_ms, 0)
     assert not host.clock.doubted_boot_ms(), "short boots don't prolong it"
 
