@@ -103,6 +103,7 @@ class NodeFolder:
         self.journal = Journal(journal_file, self.identity, wrote_before=wrote_before, read_only=disk_error)
         self.journal.disk_reserve = self._reserve
 
+        self.journal.problems += self.secrets.deleted.problems
         if is_key_restored:
             self.journal.problems.append(
                 f"node key {identity_file}: damaged or missing; restored from its copy"

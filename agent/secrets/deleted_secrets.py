@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import os
 from functools import partial
 from pathlib import Path
@@ -12,9 +11,6 @@ import msgspec
 from agent.process.masking import Trace, remember_traces, traces_of
 from agent.process.system.disk_threads import write_later
 from agent.process.system.small_files import write_file
-from discovery.error_log import log_and_ignore
-
-logger = logging.getLogger(__name__)
 
 TRACES_MAX = 512
 """Limits the cost of masking a log line. An ordinary password has one to three traces."""
@@ -27,15 +23,24 @@ class DeletedSecrets:
     def __init__(self, path: Path) -> None:
         self._path = path
         self._traces: list[Trace] = []
-
-    def load(self) -> None:
-        with log_and_ignore(logger, "reading the traces of deleted secrets", OSError, msgspec.DecodeError):
-            traces = msgspec.msgpack.decode(self._path.read_bytes(), type=list[Trace])
-            self._traces = [trace for trace in traces if trace.prefix and len(trace.salt) == SALT_BYTES]
-            remember_traces(self._traces)
+        self.problems: list[str] = []
+        try:
+            traces = msgspec.msgpack.decode(path.read_bytes(), type=list[Trace])
+        except FileNotFoundError:
+            return
+        except (OSError, ValueError, msgspec.DecodeError) as error:
+            self.problems.append(f"{path}: damaged; old logs may show secrets that were replaced or removed")
+            if not isinstance(error, OSError):  # an unreadable file may still be intact
+                self._save()
+            return
+        self._traces = [trace for trace in traces if trace.prefix and len(trace.salt) == SALT_BYTES]
+        remember_traces(self._traces)
 
     def add(self, value: bytes) -> None:
         """Records a value that is about to be deleted. This process masks it already."""
         self._traces = [*self._traces, *traces_of(value, os.urandom(SALT_BYTES))][-TRACES_MAX:]
+        self._save()
+
+    def _save(self) -> None:
         content = msgspec.msgpack.encode(self._traces)
         write_later(self._path, partial(write_file, self._path, content, durable=True))

@@ -58,8 +58,7 @@ class SecretStore:
         self._loaded = False
         self._withheld = frozenset[str]()
         self._withheld_digests: set[str] = set()
-        self._deleted = DeletedSecrets(folder.with_name("deleted_secrets"))
-        self._deleted.load()
+        self.deleted = DeletedSecrets(folder.with_name("deleted_secrets"))
 
     def reconcile(
         self,
@@ -103,7 +102,7 @@ class SecretStore:
         self._save_later()  # after an error the next call tries again
         # Even the trace of a withheld secret would allow guesses.
         for digest in before.keys() - self._envelopes.keys() - self._withheld_digests:
-            self._deleted.add(unseal(before[digest], self._identity))
+            self.deleted.add(unseal(before[digest], self._identity))
         return changed
 
     def put(self, envelope: bytes) -> None:

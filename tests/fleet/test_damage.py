@@ -29,6 +29,7 @@ pytestmark = pytest.mark.fleet
 
 SECTOR_BYTES = 512
 SAMPLED_FILES = 6
+TEMPORARY = re.compile(r"\.db|/commands/|/heartbeats/|\.tmp$")
 SPEC = """
 [[check]]
 name = "backup"
@@ -126,7 +127,16 @@ def test_each_damaged_file_is_recovered_or_its_loss_is_reported(
     fleet: Fleet, tmp_path: Path, rng: random.Random, hosts: str, damage: str | None
 ) -> None:
     agent = set_up(fleet, "json://127.0.0.1:9/", *hosts)
+    # These leave further kinds of file.
+    assert set_secret(fleet, "db", b"the next password").returncode == 0
+    fleet.qd("run", "--yes", agent.name, "--", "false")
+    wait_until(
+        lambda: fleet.qd("heartbeat", "backup", "--via", agent.name).returncode == 0, "the job reports"
+    )
     folder = node_folder(fleet, agent)
+    wait_until(
+        lambda: len(values_on(agent)) == 2 and (folder / "deleted_secrets").exists(), "the old value is gone"
+    )
     expected = stored_data(fleet, agent)
     values = decrypted_values(folder)
     value_files = values_on(agent)
@@ -157,9 +167,8 @@ def test_each_damaged_file_is_recovered_or_its_loss_is_reported(
         agent.start().wait("node.ready")
         eventually(lambda path=path: assert_recovered_or_reported(path), 45)
         kill(agent)
-        # SQLite deletes its own logs, and a file without its metadata moves to the quarantine.
-        intact = {each.name for each in files if each != path and ".db" not in each.name}
-        assert intact <= {each.name for each in folder.rglob("*")}
+        intact = {each.name for each in files if each != path and not TEMPORARY.search(str(each))}
+        assert intact <= {each.name for each in folder.rglob("*")}  # perhaps in the quarantine
         shutil.rmtree(folder)
         shutil.copytree(snapshot, folder)
 

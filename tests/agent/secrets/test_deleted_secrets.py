@@ -41,7 +41,12 @@ def test_replaced_secret_is_masked_after_a_restart(tmp_path, restarts_between):
 
 
 @pytest.mark.parametrize("content", [b"", b"\xff", b"\x91\x94\xa0\x00\xc4\x00\xc4\x00"])
-def test_damaged_file_is_ignored(tmp_path, content):
+def test_damaged_file_masks_nothing(tmp_path, content):
     (tmp_path / "deleted_secrets").write_bytes(content)
     restart(tmp_path)
     assert mask(Source.DAEMON_LOG, "a line") == "a line"
+
+
+def test_damaged_file_is_reported_once(tmp_path):
+    (tmp_path / "deleted_secrets").write_bytes(bytes(512))
+    assert [len(restart(tmp_path).deleted.problems) for _ in range(2)] == [1, 0]
