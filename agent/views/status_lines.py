@@ -34,24 +34,24 @@ NOTICE_MS = 600_000
 """Time for which a notice about an incompatible peer or a rising error counter stays visible."""
 
 COUNTER_TEXTS = {
-    (
-        "forged",
-        "unknown_key",
-    ): ("packets with another key dropped", "another mesh uses this port, or a host has an old key"),
-    ("login", "rate", "flood"): ("logins refused", "see `qd view events`"),
-    (
-        "journal_replaced",
-        "records_damaged",
-        "record_damaged",
-    ): ("damaged records in the journal", "see `qd doctor`"),
-    ("commit_failed", "append_failed", "result_not_durable"): ("writes to disk failed", "check the disk"),
+    ("login", "rate", "flood"): ("login", "refused", "see `qd view events`"),
+    ("journal_replaced", "records_damaged", "record_damaged"): (
+        "damaged record",
+        "in the journal",
+        "see `qd doctor`",
+    ),
+    ("commit_failed", "append_failed", "result_not_durable"): ("write", "to disk failed", "check the disk"),
     ("second_key",): (
-        "reports of one node id with two keys",
+        "report",
+        "of one node id with two keys",
         "was one disk copied from the other? Run `qd rekey`",
     ),
-    ("log_dropped",): ("lines of the agent's log dropped", "its reader is too slow"),
+    ("log_dropped",): ("line", "of the agent's log dropped", "its reader is too slow"),
 }
-"""Maps groups of an agent's error counters to (description, advice). Counters that need no action are omitted."""
+"""Maps groups of an agent's error counters to (noun, description, advice). Counters that need no action are omitted.
+
+That includes packets with another key, which every key rotation causes. `qd doctor` names a node that keeps sending them.
+"""
 TEXTS_MAX = 2
 LOGINS_MIN = 3
 """Minimum number of refused logins for a notice. A joining host may be refused until its key has spread."""
@@ -285,12 +285,12 @@ def counter_warnings(
 ) -> list[tuple[str, str]]:
     """Returns (summary, advice) for the highest error counters. A summary reads like `9 logins refused on web-1`."""
     warnings = []
-    for codes, (description, advice) in COUNTER_TEXTS.items():
+    for codes, (noun, description, advice) in COUNTER_TEXTS.items():
         count = sum(counters.get(code, 0) for code in codes)
         if count < (LOGINS_MIN if "login" in codes else 1):
             continue
         agents = sorted({clean(name) for code in codes for name in counted_by.get(code, ())})
         place = f" on {some_names(agents)}" if agents else ""
-        warnings.append((count, f"{count} {description}{place}", advice))
+        warnings.append((count, f"{counted(count, noun)} {description}{place}", advice))
     warnings.sort(key=lambda item: -item[0])
     return [(text, advice) for _, text, advice in warnings[:TEXTS_MAX]]

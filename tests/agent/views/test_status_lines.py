@@ -1,4 +1,4 @@
-"""Tests the sentences about rejected packets, wrong clocks, and changes that wait to be confirmed."""
+"""Tests the sentences about error counters, wrong clocks, and changes that wait to be confirmed."""
 
 from __future__ import annotations
 
@@ -13,8 +13,9 @@ CLOCK = "clock 1h ahead of the others"
 
 def test_counters_become_sentences_only_if_somebody_can_act() -> None:
     assert counter_warnings({"backbone_push_pull_failed": 19, "relay_no_route": 2, "paused": 4}) == []
+    assert counter_warnings({"forged": 9, "unknown_key": 1058}) == []
     printed = counter_warnings({"login": 2, "flood": 1, "forged": 9, "second_key": 1, "relay_no_route": 40})
-    assert [text.split()[:2] for text, _ in printed] == [["9", "packets"], ["3", "logins"]]
+    assert [text.split()[:2] for text, _ in printed] == [["3", "logins"], ["1", "report"]]
     assert all("_" not in what + why for what, why in printed)
 
 

@@ -281,7 +281,7 @@ def first_frame(rows: list[dict[str, Any]] | None = None, **changes: Any) -> dic
         "me": HELLO,
         "rows": fleet() if rows is None else rows,
         "events": events(),
-        "counters": {"forged": 9, "login": 3},
+        "counters": {"log_dropped": 9, "login": 3},
         "at_ms": WALL_MS,
     } | changes
 

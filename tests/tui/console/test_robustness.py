@@ -278,7 +278,7 @@ def test_old_data_is_dim_and_the_age_goes_on() -> None:
 def test_counters_of_refused_input_are_shown() -> None:
     async def main() -> None:
         async with console(size=WIDE) as here:
-            await here.shows("9 packets with another key dropped", "3 logins refused")
+            await here.shows("9 lines of the agent's log dropped", "3 logins refused")
             here.client.put(delta(counters={"flood": 40}))
             await here.shows("43 logins refused")
 
