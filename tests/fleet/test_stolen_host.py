@@ -22,6 +22,7 @@ from tests.fleet.machines import (
     members,
     restart,
     role_at,
+    wait_for_host_cards,
     wait_for_members,
     wait_for_role,
 )
@@ -260,3 +261,23 @@ def test_plan_shows_a_key_that_the_stolen_host_hides(site: Site) -> None:
 
     expected = f"keep trusting backup-script ({fingerprint(hidden_key)})"
     wait_until(lambda: expected in plan(), "the plan lists the key")
+
+
+def test_host_without_secrets_exposes_only_those_that_a_spec_has_given_it(site: Site) -> None:
+    desk = site.desk
+    (web,) = site.deploy("web-1")
+    rented = site.enrol("rented", secrets=False)
+    rented.start_node("rented", *PATIENT, peers=[web.own])
+    wait_for_members(web.own, rented.own)
+    wait_for_host_cards(web.own)
+    spec = site.folder / "spec.toml"
+    for name in ("db", "earlier", "current"):
+        desk.set_secret(name, f"value-of-{name}")
+    for name in ("earlier", "current"):
+        daemon = (
+            f'name = "shop"\ncommand = ["sleep", "600"]\non = "node=rented"\nsecrets = {{ KEY = "{name}" }}'
+        )
+        spec.write_text(f"[[daemon]]\n{daemon}\n")
+        desk.ok("apply", str(spec), "--yes")
+
+    assert lock_out(desk, "forget", "rented")["secrets"] == ["current", "earlier"]

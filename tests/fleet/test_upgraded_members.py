@@ -6,11 +6,15 @@ Each machine has its own home and its own copy of the release. No test runs `qd 
 from __future__ import annotations
 
 import json
+import os
 import shutil
+import signal
 import subprocess
 import sys
+from base64 import b64decode
 from collections.abc import Iterator
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -33,6 +37,7 @@ from tests.fleet.theft import accepted_logins
 from tests.free_port import free_port
 from tests.stored.releases import LATEST_RELEASE, argv, code_of, environment
 from tests.waiting import wait_until
+from tui.keys.known_hosts import KnownHost, KnownHosts
 
 pytestmark = pytest.mark.fleet
 
@@ -117,7 +122,7 @@ class OldSite:
     def update(self, host: OldMachine, agent: Agent) -> None:
         build = host.rows(agent)[agent.name]["build"]
         replace_code(host.code, agent)
-        self.desk.ok("update", agent.name, "--yes", *via(agent))
+        self.desk.ok("update", agent.name, "--yes", "--timeout", "100s", *via(agent))
         wait_until(lambda: host.rows(agent)[agent.name]["build"] != build, "it runs the new build", 120)
 
     def join_today(self, host: Machine, inviter: Agent) -> None:
@@ -187,6 +192,35 @@ def test_update_alone_keeps_offline_and_read_only_hosts_and_colleagues(site: Old
     away.own.start()
     wait_for_members(*everyone, new.own)
     wait_until(lambda: new.has_secret(PASSWORD), "the new host has the secret")
+
+
+@pytest.mark.parametrize("step", ["update", "spawn"])
+def test_new_node_in_the_admins_folder_accepts_the_hosts_without_a_deploy(
+    site: OldSite, step: str, request: pytest.FixtureRequest
+) -> None:
+    desk = site.desk
+    web = site.updatable("web")
+    site.found(web)
+
+    if step == "update":
+        site.update(web, web.own)
+        desk.start_node("laptop", "--workstation", *PATIENT, peers=[web.own]).wait("node.ready")
+    else:
+        web.restart_with_new_code(web.own)
+        entry = web.entry(web.own)
+        deployed = KnownHost(
+            mesh=MESH, name="web", id=entry.id, pub=b64decode(entry.pub), addr=entry.host_port
+        )
+        KnownHosts(desk.files).add(deployed)
+        desk.env["QD_JOIN"] = address(web.own)
+        pid = desk.qd_json("spawn", "--name", "laptop")["pid"]
+        request.addfinalizer(partial(os.kill, pid, signal.SIGKILL))
+
+    wait_until(
+        lambda: {row["name"] for row in desk.qd_json("nodes", "--via", "laptop")} == {"web", "laptop"},
+        "the new node lists the host",
+        60,
+    )
 
 
 def test_new_image_keeps_a_container_and_both_meshes_of_a_host(site: OldSite) -> None:

@@ -257,7 +257,8 @@ class Admissions:
             raise HostError(
                 f"has the node key of {member.name}; give it a new one there with `qd rekey {plan.settings.name}`"
             )
-        return Admitted(pub, plan.settings.name, None if plan.is_right_open else plan.secrets)
+        secrets = None if plan.is_right_open else plan.secrets
+        return Admitted(pub, plan.settings.name, secrets, had_secrets=bool(plan.had_secrets))
 
     async def rejoin_after_upgrade(self, plan: PlannedHost) -> NodeRow | None:
         """Admits an upgraded host that the mesh didn't see, and returns its new status. Returns None for a member.

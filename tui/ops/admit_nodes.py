@@ -1,30 +1,37 @@
-"""Signs admissions, for `qd admit`, `qd invite` and `qd deploy`."""
+"""Signs admissions, and reads from them which nodes may hold all secrets."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
 
 import msgspec
 
 from agent.chain.admin.access_set import AccessSet
+from agent.chain.admin.membership import Membership
 from agent.core.api.access import MEMBERS, UnsignedNode
 from agent.core.ops.access_args import ADMITTED_MAX, Admit, Admitted, LockOutArgs, Remove
+from agent.mesh.admission.access_file import AccessFile
+from agent.process.event_log import wall_ms
+from agent.process.home.own_keys import key_fingerprint
 from discovery.error_log import log_and_ignore
-from discovery.errors import QuarterdeckError, Refused
+from discovery.errors import LocalError, QuarterdeckError, Refused, Unreachable
 from discovery.identity import id_text, node_id
 from discovery.rpc import Empty
 from discovery.versions import other_version, runs_this_version
 from discovery.wording import some_names
+from tui.client import attach
 from tui.client.access_sync import AccessSync, has_access_set
 from tui.client.all_nodes import list_all_nodes
 from tui.client.client import Client
 from tui.client.verified_client import access_sync_of
-from tui.keys.known_hosts import KnownHost
-from tui.ops.access_change import require_done, send_access_op
-from tui.ops.scope import Scope, print_notice
+from tui.keys.known_hosts import KnownHost, KnownHosts
+from tui.ops.access_change import POLL_EVERY_S, require_done, send_access_op
+from tui.ops.one_version import require_upgraded
+from tui.ops.scope import Scope, print_notice, require_mesh
 
 logger = logging.getLogger(__name__)
 
@@ -75,10 +82,74 @@ def right_of_name(access: AccessSet, name: str) -> bool | None:
 
     Returns None if no admin has decided that.
     """
-    without_removals = [each for each in access.entries if not isinstance(each.op.args, Remove | LockOutArgs)]
-    members = AccessSet(access.mesh, access.genesis, without_removals).state.members.values()
+    members = _all_admitted(access).values()
     decided = [member for member in members if member.name == name and not member.is_right_inherited]
     return max(decided, key=lambda member: member.op_id or "").secrets if decided else None
+
+
+def never_with_secrets(access: AccessSet) -> dict[str, Membership]:
+    """Returns the present and former members, by id, under whose names no node has ever held all secrets."""
+    keys = {each.joined for each in access.state.invitations.values() if each.args.secrets}
+    for entry in access.entries:
+        if isinstance(entry.op.args, Admit):
+            keys.update(
+                node.pub for node in entry.op.args.nodes if node.secrets is not False or node.had_secrets
+            )
+    members = _all_admitted(access)
+    names = {member.name for member in members.values() if member.pub in keys}
+    return {node: member for node, member in members.items() if member.name not in names}
+
+
+def _all_admitted(access: AccessSet) -> dict[str, Membership]:
+    """Returns the latest admission of each node by id, even if the node has been removed since."""
+    without_removals = [each for each in access.entries if not isinstance(each.op.args, Remove | LockOutArgs)]
+    return AccessSet(access.mesh, access.genesis, without_removals).state.members
+
+
+def _unsigned_meshes(scope: Scope) -> list[str]:
+    """Returns the command's meshes in which the folder's key is an admin, and knows of no admission for some host."""
+    home = scope.home
+    if attach.ssh_session_client is not None:
+        return []
+    meshes = []
+    for mesh in home.meshes():
+        if scope.mesh not in (None, mesh):
+            continue
+        with log_and_ignore(logger, "reading the access set", LocalError):
+            access = AccessFile(home, mesh).read()
+            members = access.state.members
+            has_unsigned_host = any(host.id not in members for host in KnownHosts(home).of(mesh))
+            is_admin = access.is_admin(key_fingerprint(home.operator_key_file) or "", wall_ms())
+            if is_admin and (has_unsigned_host or (scope.via and not members)):
+                meshes.append(mesh)
+    return meshes
+
+
+async def admit_after_upgrade(scope: Scope, wait_s: float = 0.0) -> None:
+    """Signs for the inherited members of each mesh that has finished its upgrade, if this is an admin's folder.
+
+    A new node of the folder inherits nothing, and would reject them. Waits up to `wait_s` for restarting agents.
+    """
+    deadline = time.monotonic() + wait_s
+    for mesh in _unsigned_meshes(scope):
+        mesh_scope = replace(scope.with_key(scope.home.operator_key_file), mesh=mesh)
+        with log_and_ignore(logger, "signing for the inherited members", QuarterdeckError):
+            while not await _admit_unless_restarting(mesh_scope, mesh):
+                if time.monotonic() >= deadline:
+                    break
+                await asyncio.sleep(POLL_EVERY_S)
+
+
+async def _admit_unless_restarting(scope: Scope, mesh: str) -> bool:
+    with log_and_ignore(logger, "reaching the upgraded mesh", Unreachable):
+        async with await scope.attach() as client:
+            require_mesh(client, mesh, "admit")
+            rows = await client.nodes(mesh)
+            if all(row.state != "updating" for row in rows):
+                require_upgraded(rows, mesh)
+                await admit_inherited(scope, client)
+                return True
+    return False
 
 
 async def admit_inherited(scope: Scope, client: Client, besides: Collection[str] = ()) -> None:

@@ -2,18 +2,28 @@
 
 from __future__ import annotations
 
+import logging
 import shlex
 from collections.abc import Sequence
 
 from agent.core.formatting import date
 from agent.core.lists.listing import Query
 from agent.core.lists.operators import OPERATORS
+from agent.core.lists.secrets import SECRETS
 from agent.core.lists.specs import SPECS
 from agent.mesh.admission.key_replacement import former_operator_keys
+from agent.spec.parser import read_spec
+from agent.spec.secret_rights import permitted_secrets
+from discovery.error_log import log_and_ignore
+from discovery.errors import QuarterdeckError
+from tui.client.access_sync import fetch_access, has_access_set
 from tui.client.client import Client
+from tui.ops.admit_nodes import never_with_secrets
 from tui.ops.revocation import access_in_other_meshes
 from tui.ops.scope import Scope
 from tui.ops.theft_plan import OwnMachine, Theft, TheftPlan
+
+logger = logging.getLogger(__name__)
 
 GUIDE = 'see "After a theft" in the disaster recovery guide'
 REMOVE_SSH_KEYS = "remove the stolen machine's ssh keys from authorized_keys on every host"
@@ -59,6 +69,28 @@ def node_steps(scope: Scope, plan: TheftPlan, machine: OwnMachine) -> list[str]:
     if visitors:
         steps.append(f"let these machines join again, with `qd invite`: {', '.join(visitors)}")
     return steps
+
+
+async def exposed_secrets(client: Client, theft: Theft, plan: TheftPlan) -> list[str]:
+    """Returns the names of the secrets that the thief can have: all, unless the thief's nodes never held them."""
+    query = Query(mesh=client.mesh)
+    names = [secret.name for secret in (await client.fetch(SECRETS, query)).typed_rows()]
+    nodes = {*theft.hosts, *(node.id for node in (*plan.left_out, *plan.at_risk))}
+    if plan.had_admin_key or not nodes or not has_access_set(client):
+        return names
+    members = never_with_secrets(await fetch_access(client))
+    if not nodes <= members.keys():
+        return names
+    with log_and_ignore(logger, "reading the applied specs", QuarterdeckError):
+        # Any earlier spec may have given a secret to a node.
+        applied = {row.sha256: row.id for row in (await client.fetch(SPECS, query)).typed_rows()}
+        held: set[str] = set()
+        for op_id in applied.values():
+            spec = read_spec(await client.spec_text(op_id), already_applied=True)
+            for node in nodes:
+                held |= permitted_secrets(spec, names, members[node])
+        return sorted(held)
+    return names
 
 
 def secret_steps(secrets: Sequence[str], contacts: Sequence[str]) -> list[str]:

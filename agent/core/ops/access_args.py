@@ -31,6 +31,8 @@ class Admitted(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     name: NodeName
     secrets: bool | None
     """True if the node may hold all secrets. None keeps that right for an upgraded host until it is deployed."""
+    had_secrets: bool = False
+    """True if the host has held all secrets before, so that they all have to be replaced if it is stolen."""
 
 
 class Admit(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

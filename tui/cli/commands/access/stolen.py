@@ -13,7 +13,6 @@ from agent.core.lists.contacts import CONTACTS
 from agent.core.lists.listing import Query
 from agent.core.lists.nodes import ListedNode
 from agent.core.lists.operators import ListedOperator
-from agent.core.lists.secrets import SECRETS
 from agent.mesh.admission.bootstrap import local_nodes
 from agent.mesh.admission.key_replacement import (
     configured_operator_key,
@@ -247,7 +246,8 @@ async def _lock_out(
         warning = f"first {REMOVE_SSH_KEYS}, or the thief can still log in"
         require_yes(command, "continue?", *lines, warning)
 
-    await session.use_one_of(plan.hosts)
+    # Only an upgraded host can store the removal of a node that an admin has signed for.
+    await session.use_one_of([host for host in plan.hosts if host not in plan.to_upgrade] or plan.hosts)
     try:
         await _run_steps(session, theft, plan, machine, report)
     except OSError as error:
@@ -406,9 +406,9 @@ async def _add_next_steps(
     """Adds what the operator must still do by hand to the report, with the secrets and contacts to change."""
     scope = session.scope
     client = await session.client()
-    query = Query(mesh=client.mesh)
-    report["secrets"] = [secret.name for secret in (await client.fetch(SECRETS, query)).typed_rows()]
-    report["contacts"] = [contact.name for contact in (await client.fetch(CONTACTS, query)).typed_rows()]
+    report["secrets"] = await after_theft.exposed_secrets(client, theft, plan)
+    contacts = await client.fetch(CONTACTS, Query(mesh=client.mesh))
+    report["contacts"] = [contact.name for contact in contacts.typed_rows()]
     report["next_steps"] += [
         f"if you haven't yet, {REMOVE_SSH_KEYS}, and then repeat this command",
         *await after_theft.spec_steps(client),

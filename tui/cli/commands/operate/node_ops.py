@@ -154,7 +154,12 @@ def update(scope: Scope, nodes: tuple[str, ...], order_ms: int | None) -> int:
     Example:
       qd update web-1 web-2
     """
-    return run_async(act_on_nodes("update", scope, {}, nodes, order_ms))
+    from tui.ops.admit_nodes import admit_after_upgrade
+
+    status = run_async(act_on_nodes("update", scope, {}, nodes, order_ms))
+    if status == OK and not scope.options["dry_run"]:
+        run_async(admit_after_upgrade(scope, scope.timeout_s))
+    return status
 
 
 @click.command(cls=QdCommand)

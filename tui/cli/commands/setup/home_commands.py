@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shlex
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import click
@@ -109,6 +110,7 @@ async def _spawn(scope: Scope) -> None:
     from agent.process.home.hanging import Hanging
     from agent.process.home.spawn import named_slot
     from tui.client.spawner import SpawnFailed, mesh_choices, restart_hanging, start, wait_until_ready
+    from tui.ops.admit_nodes import admit_after_upgrade
 
     mesh = scope.mesh
     meshes = scope.home.meshes()
@@ -117,6 +119,7 @@ async def _spawn(scope: Scope) -> None:
     if mesh is None:
         raise Fail(USAGE, f"spawn: which mesh? {mesh_choices(meshes)}")
 
+    await admit_after_upgrade(replace(scope, mesh=mesh))
     try:
         kind = scope.options["kind"]
         name = scope.options["name"]
