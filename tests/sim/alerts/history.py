@@ -32,6 +32,8 @@ CALM_S = 480.0
 that flaps."""
 LAG_S = 150.0
 """Longest time for which a node may not know of a change."""
+ACCEPT_S = 0.5
+"""Longest time that a receiver takes to confirm a message."""
 Trouble = tuple[str, str]
 """What is wrong, and the name of the host."""
 
@@ -88,9 +90,7 @@ class History:
             *self._repeats(),
             *self._early_requests(),
         ]
-        self.faults += [
-            f"no end of {_line(each)}" for each in self._open().values() if not each.alert.is_event
-        ]
+        self.faults += [f"no end of {_line(each)}" for each in self._open().values() if self._needs_end(each)]
         return self.faults
 
     def story(self) -> str:
@@ -200,6 +200,12 @@ class History:
                 for back in returns
             )
         }
+
+    def _needs_end(self, begun: Arrival) -> bool:
+        """A sender that dies before it has recorded a doubtful alert's delivery leaves no proof that it was sent."""
+        sender_down = ("down", begun.sender.host.name)
+        is_unrecorded = self._ever(begun.at_s, begun.at_s + ACCEPT_S, lambda m: sender_down in m.troubles)
+        return not begun.alert.is_event and not (begun.alert.doubtful and is_unrecorded)
 
     def _is_still_wrong(self, begun: Arrival) -> bool:
         return not _named(begun).isdisjoint(self.moments[-1].troubles)
