@@ -30,6 +30,7 @@ NOTES = {
     "host/services/expectations.py:with_verdict": ["a reload has failed"],
     "host/services/guests/guest_expectations.py:_with_condition": ["paused"],
     "host/services/systemd/timer_runs.py:_with_failure": ["a run of a frequent", "failed earlier"],
+    "host/services/systemd/timer_watch.py:poll": ["an enabled timer is stopped"],
 }
 """The rows of the table, by the function or constant that ranks a problem below an alert, or gives a service a note."""
 

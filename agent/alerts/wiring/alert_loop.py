@@ -206,7 +206,7 @@ class AlertLoop:
         if not changed:
             return
         changed = list(await asyncio.gather(*map(self._with_details, changed)))
-        await self._alerts.commit(changed)
+        await self._alerts.store.commit(changed)
         for alert in changed:
             self._alerts.emit("alert.firing" if alert.is_firing or alert.is_event else "alert.over", alert)
 
@@ -216,7 +216,7 @@ class AlertLoop:
             task = self._tasks.spawn(self._send(message))
             self._sending.add(task)
             task.add_done_callback(self._sending.discard)
-        await self._alerts.commit(plan.changed)
+        await self._alerts.store.commit(plan.changed)
 
     def _log_pending(self, now: Now) -> None:
         """Logs why each match hasn't fired yet, whenever the reason changes."""
@@ -333,7 +333,7 @@ class AlertLoop:
             changed = self._record_failure(message, as_receiver_problem(error).failure)
         finally:
             self.wake()
-        await alerts.commit(changed)
+        await alerts.store.commit(changed)
 
     def _emit_delivered(self, message: Message) -> None:
         for notice in message.notices:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Protocol
 
@@ -401,10 +401,6 @@ class AlertManager:
         self._context.events.emit("journal.refused", reason=f"alerts: {error.sentence}")
         if self._update_penalty():
             self._update_role()
-
-    async def commit(self, alerts: Iterable[Alert]) -> None:
-        """Writes alert records to the replicated log."""
-        await self.store.commit(alerts)
 
     async def catch_up(self) -> None:
         """Fetches the latest alert and report records from other nodes."""

@@ -60,7 +60,7 @@ ALERT = Alert(id="x", name="disk", row="r", subject="s", began_ms=1, text="full"
 async def test_commit_writes_every_alert_and_keeps_known_deliveries(cluster):
     host = Host(cluster, 1)
     host.alerts.known_alerts.put(replace(ALERT, id="100", told_ms=5, notified={"a": 5}))
-    await host.alerts.commit(
+    await host.alerts.store.commit(
         replace(ALERT, id=str(number), details=["x" * 1000] * 8) for number in range(101)
     )
     bodies = [each.record.body for each in host.chain.records(ALERTS)]
@@ -80,7 +80,7 @@ async def test_catching_up_survives_bad_peers_and_skips_invalid_and_expired_reco
         replace(ALERT, id="old", over_ms=2, told_over_ms=2),
         ALERT,
     ):
-        await writer.alerts.commit([alert])
+        await writer.alerts.store.commit([alert])
     records = [each.record for each in writer.chain.records(ALERTS)]
     records[0].body["hlc"] = "invalid"
     records[1].kind = "report"
@@ -148,8 +148,8 @@ async def test_notifier_with_a_stuck_disk_continues_from_memory_and_writes_later
         await commit(*arguments, **options)
 
     monkeypatch.setattr(first.chain, "commit", stuck_commit)
-    await asyncio.wait_for(first.alerts.commit([ALERT]), 10)
-    await asyncio.wait_for(first.alerts.commit([replace(ALERT, told_ms=5)]), 0.1)
+    await asyncio.wait_for(first.alerts.store.commit([ALERT]), 10)
+    await asyncio.wait_for(first.alerts.store.commit([replace(ALERT, told_ms=5)]), 0.1)
     assert first.alerts.known_alerts.alerts["x"].told_ms == 5
     disk_responds.set()
     await asyncio.sleep(0.1)
@@ -161,7 +161,7 @@ async def test_notifier_with_a_stuck_disk_continues_from_memory_and_writes_later
 @virtual_time
 async def test_removed_rule_is_kept_only_by_a_notifier_that_owes_a_recovery(cluster, reason):
     first, second = await cluster.start(DISK, size=2)
-    await first.alerts.commit([replace(ALERT, told_ms=5)])
+    await first.alerts.store.commit([replace(ALERT, told_ms=5)])
     cluster.apply("")
     assert [list(host.alerts.former_rules()) for host in (first, second)] == [["disk"], []]
     if reason == "never sent":
@@ -176,7 +176,7 @@ async def test_removed_rule_is_kept_only_by_a_notifier_that_owes_a_recovery(clus
 @virtual_time
 async def test_alerts_of_a_removed_rule_are_not_shown(cluster):
     [host] = await cluster.start(size=1)
-    await host.alerts.commit([ALERT, replace(ALERT, id="y")])
+    await host.alerts.store.commit([ALERT, replace(ALERT, id="y")])
     locator = alert_locator("y", "disk", "s")
     cluster.administer(
         acks={"y": Acked("ann", 0)}, silences={locator: Silence(locator, wall_ms() + 1000, "ann", 0)}
@@ -289,4 +289,4 @@ async def test_bug_while_writing_a_record_is_not_taken_for_success(cluster):
     asyncio.get_running_loop().set_exception_handler(Mock())
     host.chain.commit = AsyncMock(side_effect=KeyError)
     with pytest.raises(KeyError):
-        await host.alerts.commit([ALERT])
+        await host.alerts.store.commit([ALERT])
