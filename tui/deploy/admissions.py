@@ -27,9 +27,10 @@ from discovery.errors import QuarterdeckError, Refused, Unreachable
 from discovery.identity import Identity
 from discovery.rpc import Empty
 from discovery.versions import other_version
+from discovery.wording import some_names
 from tui.client.access_sync import exchange, login_fingerprints
 from tui.client.client import Client
-from tui.client.stored_access import access_home
+from tui.client.stored_access import NodeRemoved, access_home
 from tui.deploy.host_admission import (
     Standing,
     choose_secrets,
@@ -73,6 +74,8 @@ class Admissions:
         self._access = self._file().read()
         self._inherited: set[str] | None = None
         """Ids of the members that nobody has signed for. None unless an agent with an access set responds."""
+        self._disagreeing: set[str] = set()
+        """Names of the hosts whose records contradict this machine's, or each other."""
         self._keys: asyncio.Task[JoinBundle] | None = None
 
     def _file(self) -> AccessFile:
@@ -83,9 +86,11 @@ class Admissions:
     async def connect(self, hosts: Sequence[InspectedHost]) -> None:
         """Connects to a member of the mesh, and fetches its records. `hosts` are the hosts of the command."""
         for host in hosts:
-            is_outside = host.key_id in self._access.state.removed
-            if is_outside or host.lacks_genesis or is_other_side(host_access(host, self._mesh), self._access):
+            if host.key_id in self._access.state.removed or host.lacks_genesis:
                 self.membership.avoid(host.node)
+            elif is_other_side(host_access(host, self._mesh), self._access):
+                self.membership.avoid(host.node)
+                self._disagreeing.add(host.task.to)
         await self._refresh({host.node for host in hosts})
 
     async def _refresh(self, suspects: Collection[str | None] = ()) -> None:
@@ -98,6 +103,8 @@ class Admissions:
                 if error.code != "unverified":
                     raise
                 logger.debug("%s: avoided: %s", client.name, error.sentence)
+                if not isinstance(error, NodeRemoved):
+                    self._disagreeing.add(client.name)
             else:
                 is_member = client.id in self._access.state.members or client.id in self._inherited
                 if is_member or client.id not in suspects:
@@ -245,6 +252,12 @@ class Admissions:
 
     async def _admission_of(self, plan: PlannedHost) -> Admitted:
         plan.host.task.step = "join"
+        # This machine may have met only the thief's side of mutual revocations.
+        if plan.host.is_new and self._disagreeing and await self.membership.find() is None:
+            raise HostError(
+                f"can't join while this machine and {some_names(sorted(self._disagreeing))} disagree about the mesh's "
+                "admins; deploy those hosts first"
+            )
         plan.host.task.report(plan.problem or f"joining {self._mesh}")
         mesh_pub = Identity.from_openssh((await self._mesh_keys()).identity).pub
         removed = {*self._access.state.removed, *host_access(plan.host, self._mesh).state.removed}
