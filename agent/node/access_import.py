@@ -23,6 +23,7 @@ from agent.mesh.admission.node_access import NodeAccess
 from agent.mesh.inventory.inventory import Inventory
 from agent.mesh.inventory.inventory_entry import replaced_nodes
 from agent.migrations.journal_facts import NO_INVENTORY_FACT
+from agent.process.event_log import wall_ms
 from discovery.bounded_dict import BoundedDict
 from discovery.error_log import log_and_ignore
 from discovery.errors import Refused
@@ -113,7 +114,7 @@ class AccessImport:
         if "level" in body or not isinstance(body.get("verb"), str) or body["verb"] not in ACCESS_VERBS:
             return
         for position, _, op in _parse(stored):
-            self._pending[position] = _access_record(position, stored, op)
+            self._pending[position] = _access_record(position, stored, op, wall_ms())
         self._access.apply(self._pending[position] for position in sorted(self._pending))
         ids = self._access.access.ids
         for position in [position for position, record in self._pending.items() if record.id in ids]:
@@ -149,7 +150,7 @@ def _parse(stored: StoredRecord) -> Iterator[tuple[Position, StoredRecord, Op]]:
             yield position_of(key), stored, decode_op(body["message"])
 
 
-def _access_record(position: Position, stored: StoredRecord, op: Op) -> AccessRecord:
+def _access_record(position: Position, stored: StoredRecord, op: Op, stored_ms: int = 0) -> AccessRecord:
     body = stored.record.body or {}
     early_ms = max(0, op.message.issued_at_ms - position.wall_ms)
-    return AccessRecord(body["message"], body["signature"], early_ms)
+    return AccessRecord(body["message"], body["signature"], early_ms, stored_ms)

@@ -173,6 +173,7 @@ class LockOutSession:
             first_keys=more.get("first_keys", claimed_keys),
             forgotten={**more.get("forgotten", {}), **state.removed_names},
             stolen=state.stolen if has_access_set(client) else more.get("stolen", ()),
+            stored_ms=(await fetch_access(client)).stored_times() if has_access_set(client) else {},
         )
 
     async def responding(self, nodes: Collection[str]) -> set[str]:

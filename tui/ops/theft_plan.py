@@ -7,7 +7,7 @@ the key that each node reported first.
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from agent.chain.admin.access_state import AccessState
 from agent.core.lists.nodes import ListedNode
@@ -50,6 +50,12 @@ class MeshView:
     """Ids of the nodes that an earlier command removed as stolen."""
     responding: Collection[str] = ()
     """Ids of the hosts that are listed as offline, but respond to this machine."""
+    stored_ms: Mapping[str, int] = field(default_factory=dict)
+    """Time at which the host has received each grant and admission, by fingerprint or node id."""
+
+    def is_before(self, since_ms: int, subject: str, at_ms: int | None) -> bool:
+        """Returns True if a key or node got its access, which is dated `at_ms`, before a time."""
+        return max(at_ms or 0, self.stored_ms.get(subject, 0)) < since_ms
 
     @property
     def members(self) -> list[ListedNode]:
@@ -123,6 +129,15 @@ class TheftPlan:
         return [host for host in self.hosts if not versions.runs_this_version(host.data)]
 
 
+def keeping_earlier_keys(theft: Theft, view: MeshView) -> Theft:
+    """Adds the keys that were granted before the theft to `keep`."""
+    if theft.since_ms is None:
+        return theft
+    keys = (key for key in view.keys if key.node is None and not key.revoked)
+    earlier = {key.fingerprint for key in keys if view.is_before(theft.since_ms, key.fingerprint, key.at_ms)}
+    return replace(theft, keep=theft.keep | earlier)
+
+
 def plan_theft(theft: Theft, view: MeshView, machine: OwnMachine, now_ms: int) -> TheftPlan:
     """Returns the steps of a lock-out."""
     revoke = keys_to_revoke(theft, view.keys, machine.signer)
@@ -172,7 +187,7 @@ def _group_of(
     stored_keys = {view.first_keys.get(node.id), view.claimed_keys.get(node.id)}
     if not theft.keys.isdisjoint(stored_keys) or (machine.is_stolen and node.id in machine.stored_nodes):
         return plan.exposed if node.is_host else plan.visitors
-    if is_thiefs_admission and theft.since_ms is not None and admitted_ms >= theft.since_ms:
+    if is_thiefs_admission and theft.since_ms and not view.is_before(theft.since_ms, node.id, admitted_ms):
         return plan.admitted
     is_listed = node.state is not None
     if plan.had_admin_key and not responds and (node.is_host or is_listed):
@@ -210,11 +225,7 @@ def thiefs_keys(
         mesh_keys.get(key) or ListedOperator(fingerprint=key, comment=names.get(key))
         for key in sorted(theft.keys)
     ]
-    trusted = {*theft.keep, *signer}
-    if theft.since_ms is not None:
-        valid_keys = (key for key in mesh_keys.values() if not key.revoked)
-        trusted |= {key.fingerprint for key in valid_keys if (key.at_ms or 0) < theft.since_ms}
-    return [*stolen, *granted_keys(keys, theft.keys, trusted)]
+    return [*stolen, *granted_keys(keys, theft.keys, {*theft.keep, *signer})]
 
 
 def keys_stored_on(host_id: str, view: MeshView) -> tuple[set[str], bool]:

@@ -27,6 +27,8 @@ class AccessRecord(msgspec.Struct, frozen=True, array_like=True):
     signature: str
     early_ms: int = 0
     """Time by which the record's position in the admin chain precedes its date. A revocation's cutoff is a position."""
+    stored_ms: int = 0
+    """Time at which a host has received the record, or 0. Unlike the record's date, the signer can't choose it."""
 
     @property
     def id(self) -> bytes:

@@ -91,6 +91,12 @@ class AccessSet:
         """The ids of the revocations and removals."""
         return [entry.id for entry in self.entries if is_removal(entry)]
 
+    def stored_times(self) -> dict[str, int]:
+        """Returns the `stored_ms` of each operator's grant and each member's admission, by fingerprint or node id."""
+        by_op: dict[str | None, int] = {entry.op.op_id: entry.record.stored_ms for entry in self.entries}
+        times = {key: by_op.get(grant.op_id, 0) for key, grant in self.state.grants.items()}
+        return times | {node: by_op.get(member.op_id, 0) for node, member in self.state.members.items()}
+
     def is_admin(self, fingerprint: str, now_ms: int) -> bool:
         grant = self.state.roster.get(fingerprint)
         return grant is not None and grant.role == "admin" and not _line(grant.line).has_expired(now_ms)

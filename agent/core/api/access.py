@@ -10,7 +10,8 @@ from discovery.rpc import Empty, Method
 RECORDS_PER_CALL = 200
 
 RecordId = Annotated[bytes, Meta(min_length=16, max_length=16)]
-WireRecords = Annotated[list[tuple[bytes, str, int]], Meta(max_length=RECORDS_PER_CALL)]
+WireRecord = tuple[bytes, str, int, int]
+WireRecords = Annotated[list[WireRecord], Meta(max_length=RECORDS_PER_CALL)]
 """The fields of each `AccessRecord`, in the order of the sender's log."""
 
 

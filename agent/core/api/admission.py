@@ -5,7 +5,7 @@ from typing import Annotated, TypedDict
 import msgspec
 from msgspec import Meta
 
-from agent.core.api.access import WireRecords
+from agent.core.api.access import WireRecord, WireRecords
 from discovery.rpc import Empty, Method
 
 Pub = Annotated[bytes, Meta(min_length=32, max_length=32)]
@@ -70,7 +70,7 @@ class JoinBundle(msgspec.Struct, frozen=True, kw_only=True):
     """Last known addresses of members."""
     genesis: str = ""
     """The mesh's initial list of operators."""
-    access: list[tuple[bytes, str, int]] = []
+    access: list[WireRecord] = []
     """The mesh's access records. `qd` adds them, because they may not fit into one response."""
 
 

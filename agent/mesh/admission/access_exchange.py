@@ -8,7 +8,7 @@ from typing import NamedTuple, Protocol
 
 from agent.chain.admin.access_record import AccessRecord
 from agent.chain.admin.access_set import RECORDS_MAX, AccessSet
-from agent.core.api.access import RECORDS_PER_CALL, AccessRequest, AccessResponse
+from agent.core.api.access import RECORDS_PER_CALL, AccessRequest, AccessResponse, WireRecord
 
 BYTES_PER_CALL = 256 * 1024
 CALLS_MAX = 2 * RECORDS_MAX // RECORDS_PER_CALL
@@ -92,5 +92,5 @@ def first_page(records: Iterable[AccessRecord], wanted: Container[bytes]) -> lis
     return page
 
 
-def to_wire_records(records: Iterable[AccessRecord]) -> list[tuple[bytes, str, int]]:
-    return [(record.message, record.signature, record.early_ms) for record in records]
+def to_wire_records(records: Iterable[AccessRecord]) -> list[WireRecord]:
+    return [(record.message, record.signature, record.early_ms, record.stored_ms) for record in records]

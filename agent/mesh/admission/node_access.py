@@ -6,12 +6,15 @@ import logging
 from collections.abc import Iterable
 from functools import partial
 
+from msgspec.structs import replace
+
 from agent.chain.admin.access_record import AccessRecord
 from agent.chain.admin.access_set import AccessSet, Merge, Offer
 from agent.chain.admin.membership import InheritedMember
 from agent.context.node_context import NodeContext
 from agent.mesh.admission.access_file import AccessFile
 from agent.mesh.admission.genesis_file import restore_genesis
+from agent.process.event_log import wall_ms
 from agent.process.system.disk_threads import is_stalled, write_in_order
 from discovery.error_log import log_and_ignore
 from discovery.errors import LocalError, Refused
@@ -70,7 +73,7 @@ class NodeAccess:
 
     async def add(self, records: Iterable[AccessRecord], offer: Offer | None = None) -> Merge:
         """Adds the acceptable records, and writes them to disk unless `write_problem` then says why not."""
-        merge = self.apply(records, offer)
+        merge = self.apply((replace(record, stored_ms=wall_ms()) for record in records), offer)
         await self.save()
         return merge
 

@@ -14,7 +14,7 @@ from agent.core.lists.nodes import decode_node
 from agent.core.lists.operators import ADDED, ListedOperator
 from tui.exit_codes import Fail
 from tui.ops.revocation import find_key
-from tui.ops.theft_plan import MeshView, OwnMachine, Theft, keys_stored_on, plan_theft
+from tui.ops.theft_plan import MeshView, OwnMachine, Theft, keeping_earlier_keys, keys_stored_on, plan_theft
 
 THEFT_MS = 2_000
 MACHINE = OwnMachine(signer={"bob"})
@@ -51,7 +51,7 @@ def mesh() -> MeshView:
 
 def outcome(theft: Theft, view: MeshView, machine: OwnMachine = MACHINE) -> tuple[set[str], set[str]]:
     """Returns the keys that are revoked, and the nodes that are removed besides the stolen hosts."""
-    plan = plan_theft(theft, view, machine, 9_000)
+    plan = plan_theft(keeping_earlier_keys(theft, view), view, machine, 9_000)
     return {key.fingerprint for key in plan.revoke}, {node.name for node in plan.left_out}
 
 
@@ -65,6 +65,13 @@ def test_since_keeps_earlier_grants_and_removes_later_admissions():
     keys, nodes = outcome(Theft(frozenset({"ann"}), since_ms=THEFT_MS), mesh())
     assert keys == {"ann", "new"}
     assert nodes == {"off", "anns-console", "never-seen", "recent"}
+
+
+def test_since_ignores_the_date_of_a_record_that_arrived_later():
+    view = replace(mesh(), stored_ms={"old": THEFT_MS, "web-2": THEFT_MS})
+    keys, nodes = outcome(Theft(frozenset({"ann"}), since_ms=THEFT_MS), view)
+    assert "old" in keys
+    assert "web-2" in nodes
 
 
 def test_offline_host_stays_unless_an_admins_key_was_stolen():

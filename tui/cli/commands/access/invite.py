@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 import click
 import msgspec
 
+from agent.core.api.access import WireRecord
 from agent.core.api.admission import (
     ADMISSION,
     JOIN,
@@ -200,7 +201,7 @@ async def _redeem(link: Link, token: Token, preview: MeshPreview, node_pub: byte
     fields = {"invitation": preview.invitation, "pub": node_pub}
     record = signed_record(token.key(), "join", token.mesh, fields, preview.wall_ms)
     bundle = await _call(link, JOIN, JoinRequest(record.message, record.signature))
-    records: list[tuple[bytes, str, int]] = []
+    records: list[WireRecord] = []
     while len(records) <= RECORDS_MAX:
         page = await _call(link, JOINED_ACCESS, PageRequest(len(records)))
         if not page.records:

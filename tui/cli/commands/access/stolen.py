@@ -41,7 +41,15 @@ from tui.ops.after_theft import GUIDE, REMOVE_SSH_KEYS
 from tui.ops.lock_out import LockOutSession, new_key_file
 from tui.ops.revocation import find_key, key_label
 from tui.ops.scope import Scope, format_notice, print_notice, suggest_mesh
-from tui.ops.theft_plan import MeshView, OwnMachine, Theft, TheftPlan, keys_stored_on, plan_theft
+from tui.ops.theft_plan import (
+    MeshView,
+    OwnMachine,
+    Theft,
+    TheftPlan,
+    keeping_earlier_keys,
+    keys_stored_on,
+    plan_theft,
+)
 from tui.prompts import ask_text
 
 logger = logging.getLogger(__name__)
@@ -210,6 +218,7 @@ async def _lock_out(
     )
     offline = {node.id for node in view.members if not node.is_up and node.id not in theft.hosts}
     view = replace(view, responding=await session.responding(offline))
+    theft = keeping_earlier_keys(theft, view)
     plan = plan_theft(theft, view, machine, wall_ms())
     if not plan.hosts:
         problem = "no host of the mesh that would stay is running"
