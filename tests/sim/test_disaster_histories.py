@@ -13,8 +13,8 @@ import pytest
 
 from tests.sim.access.disasters.history import generate, play, shrink
 
-DEFAULT_SEEDS = (13, 1019, 317, 2115)
-"""Two backdated grants, and two deploys after a thief has removed hosts. A change to the steps changes every history."""
+DEFAULT_SEEDS = (2472567, 9100033)
+"""These use many kinds of step. A change to the steps changes every history, so known cases go into `test_disasters.py`."""
 SOAK_HISTORIES = 60
 
 

@@ -30,6 +30,7 @@ OFFICE = ("198.51.100.7", 50000)
 """Source address of all connections."""
 UNREACHABLE_AFTER_S = 1.0
 MODULES_THAT_DIAL = (
+    "agent.mesh.admission.catch_up",
     "agent.mesh.network.duplicate_identity",
     "agent.mesh.network.happy_eyeballs",
     "agent.mesh.network.relay_dialer",

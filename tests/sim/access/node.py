@@ -70,6 +70,7 @@ class RunningNode:
             assignments=workload.assignments,
             handlers=workload.ops.applier,
         )
+        await network.catch_up.run_if_due()
         subscribe(components, member_events, orders)
         launch._listen(components, self._stack)
         resources.udp.listener = api.listener

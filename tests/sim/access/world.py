@@ -15,6 +15,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 from unittest import mock
@@ -199,6 +200,7 @@ def open_world(folder: Path, seed: int) -> Iterator[World]:
         patch.setenv("QD_DEBUG", "1")
         patch.setattr(subprocess.Popen, "__init__", lambda _, argv, **options: pytest.fail(f"started {argv}"))
         patch.setattr(agent_machine, "_current", IsolatedMachine())
+        patch.setattr(time, "strftime", partial(_format_time, time.strftime))
         patch.setattr(getpass, "getuser", lambda: "root")
         patch.setattr(socket, "gethostname", lambda: HERE.get().hostname)
         patch.setattr(
@@ -214,6 +216,11 @@ def open_world(folder: Path, seed: int) -> Iterator[World]:
                 world.stop(node)
             loop.run_until_complete(_cancel_other_tasks())
             loop.close()
+
+
+def _format_time(strftime: Callable[..., str], pattern: str, when: time.struct_time | None = None) -> str:
+    """Defaults to the virtual time. The name of a new admin key has the time, and is part of a record's id."""
+    return strftime(pattern, when or time.localtime(time.time()))
 
 
 async def _cancel_other_tasks() -> None:

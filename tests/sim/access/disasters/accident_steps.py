@@ -6,6 +6,7 @@ import shutil
 from dataclasses import replace
 
 from tests.sim.access.disasters import rules
+from tests.sim.access.disasters.machines import MESH
 from tests.sim.access.disasters.site import Host, Site
 
 
@@ -19,21 +20,21 @@ def power_off(site: Site) -> None:
 def boot(site: Site) -> None:
     host = site.choose(host for host in site.hosts if not host.is_running)
     site.story.append(f"{host} boots")
-    host.system.boot()
+    with rules.start_follows_current_hosts(site, host):
+        host.system.boot()
 
 
 def partition(site: Site) -> None:
-    """Cuts one or two hosts off from the others. Thieves reach both sides, and admins may."""
+    """Cuts one or two hosts off from the others. Thieves reach both sides, and each admin one or both."""
     site.require(all(host.machine.place.side is None for host in site.hosts))
     first = site.choose(site.hosts)
     cut_off = [host for host in site.hosts if host is first or site.chance(str(host))][:2]
-    reach_all = site.chance("admins reach all")
     for host in site.hosts:
         host.machine.place.side = int(host in cut_off)
     for laptop in site.laptops:
-        laptop.place.side = None if reach_all else 0
-    others = "hosts" if reach_all else "hosts and the admins"
-    site.story.append(f"{' and '.join(map(str, cut_off))}: cut off from the other {others}")
+        _, laptop.place.side = site.choose((laptop, side) for side in (None, 0, 1))
+    sides = [[machine for machine in site.machines if machine.place.side == side] for side in (0, 1)]
+    site.story.append(f"a partition separates {sides[0]} from {sides[1]}")
     site.world.network.break_severed_links()
     site.world.run_for(30)
 
@@ -67,6 +68,8 @@ def restore_snapshot(site: Site) -> None:
     host = site.choose(host for host in site.hosts if host.snapshot)
     site.story.append(f"{host} is restored from its snapshot")
     _restore(host)
+    with rules.start_follows_current_hosts(site, host):
+        host.system.boot()
 
 
 def restore_retired_host(site: Site) -> None:
@@ -76,6 +79,7 @@ def restore_retired_host(site: Site) -> None:
     site.retired.remove(host)
     host.machine.addr = site.new_address()
     _restore(host)
+    host.system.boot()
 
 
 def _restore(host: Host) -> None:
@@ -84,6 +88,13 @@ def _restore(host: Host) -> None:
     shutil.rmtree(host.system.root)
     shutil.copytree(folder, host.system.root, symlinks=True)
     host.disk = replace(disk, needs_deploy=disk.needs_deploy or host.disk.needs_deploy)
+
+
+def lose_access_file(site: Site) -> None:
+    host = site.choose(site.running())
+    site.story.append(f"{host} boots with a damaged access.json")
+    host.system.power_off()
+    host.machine.home.mesh_access_file(MESH).write_bytes(b"")
     host.system.boot()
 
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import math
 import re
+import time
 
 from tests.sim.access.disasters import rules
 from tests.sim.access.disasters.machines import MESH, Machine
@@ -24,7 +26,7 @@ def found_mesh(site: Site) -> None:
         site.run(ann, "deploy", name, "--mesh", MESH, "--yes").json()
         site.hosts.append(host)
     site.founding_hosts = list(site.hosts)
-    _grant(site, ann, "bob", [])
+    add_colleague(site, ann, "bob", [])
 
 
 def choose_admin(site: Site) -> tuple[Machine, list[str]]:
@@ -103,10 +105,12 @@ def undeploy(site: Site) -> None:
 
 def grant(site: Site) -> None:
     admin, via = choose_admin(site)
-    _grant(site, admin, site.choose(name for name in COLLEAGUES if name not in map(str, site.machines)), via)
+    add_colleague(
+        site, admin, site.choose(name for name in COLLEAGUES if name not in map(str, site.machines)), via
+    )
 
 
-def _grant(site: Site, admin: Machine, name: str, via: list[str]) -> None:
+def add_colleague(site: Site, admin: Machine, name: str, via: list[str]) -> None:
     """Makes a colleague an admin. The colleague joins with an invitation, or only connects."""
     laptop = site.new_laptop(name)
     line = laptop.key.pub_openssh(f"{name}@laptop")
@@ -118,6 +122,7 @@ def _grant(site: Site, admin: Machine, name: str, via: list[str]) -> None:
             site.run(laptop, "join", result.json()["token"])
     for host in site.obeying(laptop)[:1]:
         laptop.qd("nodes", host.machine.via)
+        laptop.qd("nodes")  # stores the addresses of the other hosts
 
 
 def revoke(site: Site) -> None:
@@ -125,6 +130,7 @@ def revoke(site: Site) -> None:
     admin, via = choose_admin(site)
     leaver = site.choose(laptop for laptop in site.laptops if laptop is not admin)
     site.laptops.remove(leaver)
+    site.leavers.append(leaver)
     if not site.is_calm():
         site.excuse_hosts()  # the admin may not see all admissions that the colleague has signed
     revoke_key(site, admin, site.key_of(leaver), *via)
@@ -163,15 +169,6 @@ def tag_as_root(site: Site) -> None:
     site.run(machine, "tag", machine.name, f"step={len(site.story)}", "--yes")
 
 
-def read_as_root(site: Site) -> None:
-    other = site.choose(site.running())
-    nodes = [host.machine for host in site.running() if host is not other]
-    nodes += [theft.machine for theft in site.thefts if theft.host and theft.machine.node]
-    reader = site.choose(machine for machine in nodes if machine.addr != other.machine.addr)
-    site.story.append(f"root on {reader} tries to read {other}")
-    rules.root_reads_only_its_host(site, reader, other)
-
-
 # --- recovery
 
 
@@ -180,18 +177,23 @@ def lock_out(site: Site) -> None:
     _lock_out(site, admin, site.choose(theft for theft in site.thefts if not theft.is_locked_out), *via)
 
 
-def _lock_out(site: Site, admin: Machine, theft: Theft, *via: str) -> CommandResult:
+def _lock_out(site: Site, admin: Machine, theft: Theft, *options: str) -> CommandResult:
+    if theft.known_since_s is not None:
+        options += (f"--since={math.ceil(time.time() - theft.known_since_s)}s",)
+        site.excuse_hosts()  # the key's owner may have deployed some of them since
     if theft.host is None:
         if not all(host in site.obeying(admin) and host.machine.place.side is None for host in site.hosts):
             site.excuse_hosts()
-        result = revoke_key(site, admin, theft.key, "--stolen", *via)
+        result = revoke_key(site, admin, theft.key, "--stolen", *options)
     else:
         site.revoked.add(theft.key)
         site.removed.add(theft.node_id)
-        is_name_taken = str(theft.host) in map(str, site.hosts)
+        others = (*site.hosts, *(other.host for other in site.thefts if other is not theft))
+        is_name_taken = str(theft.host) in map(str, others)
         name = theft.node_id if is_name_taken else str(theft.host)
-        result = site.run(admin, "forget", name, "--stolen", "--yes", *via)
+        result = site.run(admin, "forget", name, "--stolen", "--yes", *options)
     theft.is_locked_out = result.status == 0
+    theft.lock_out_ids = frozenset(admin.stored_access().removal_ids)
     return result
 
 
@@ -232,6 +234,7 @@ def recover(site: Site) -> None:
     )
     for _ in range(RECOVERY_ROUNDS):
         locked_out = [_lock_out_anywhere(site, admin, theft) for theft in site.thefts]
+        _repeat_revocations(site, admin)
         deployed = [_deploy_or_replace(site, admin, host) for host in site.hosts]
         if all((*locked_out, *deployed)):
             break
@@ -243,6 +246,14 @@ def _lock_out_anywhere(site: Site, admin: Machine, theft: Theft) -> bool:
     if site.has_stored_lock_out(theft):
         return True
     return any(_lock_out(site, admin, theft, host.machine.via).status == 0 for host in site.obeying(admin))
+
+
+def _repeat_revocations(site: Site, admin: Machine) -> None:
+    """Repeats the revocations that some hosts refuse, because their author was revoked first."""
+    for key in sorted({key for host in site.hosts for key in host.disk.revoked}, key=str):
+        for host in site.obeying(admin):
+            if host.machine.response_to(key.identity) != "revoked":
+                site.run(admin, "operators", "revoke", key.fingerprint, "--yes", host.machine.via)
 
 
 def _deploy_or_replace(site: Site, admin: Machine, host: Host) -> bool:

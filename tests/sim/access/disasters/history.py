@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.sim.access.disasters import accident_steps, admin_steps, rules, thief_steps
+from tests.sim.access.disasters import accident_steps, admin_steps, reader_steps, rules, thief_steps
 from tests.sim.access.disasters.machines import Logins
 from tests.sim.access.disasters.site import Site
 from tests.sim.access.scene import NotPossible
@@ -37,6 +37,7 @@ WEIGHTS: dict[Step, int] = {
     accident_steps.take_snapshot: 3,
     accident_steps.restore_snapshot: 3,
     accident_steps.restore_retired_host: 1,
+    accident_steps.lose_access_file: 1,
     accident_steps.back_up_laptop: 1,
     accident_steps.restore_laptop: 1,
     admin_steps.add_host: 1,
@@ -48,15 +49,18 @@ WEIGHTS: dict[Step, int] = {
     admin_steps.revoke: 2,
     admin_steps.rotate_key: 2,
     admin_steps.set_secret: 2,
-    admin_steps.read_as_root: 1,
     admin_steps.tag_as_root: 2,
     admin_steps.lock_out: 4,
     admin_steps.recover_without_backup: 1,
+    reader_steps.read_as_root: 1,
+    reader_steps.read_with_key: 2,
+    reader_steps.reuse_ticket: 1,
     thief_steps.steal_laptop: 3,
     thief_steps.steal_host: 1,
     thief_steps.revoke_admin: 3,
     thief_steps.grant_accomplice: 1,
     thief_steps.backdate_grant: 1,
+    thief_steps.backdate_admission: 1,
     thief_steps.invite: 1,
     thief_steps.join_after_lock_out: 1,
     thief_steps.remove_host: 1,

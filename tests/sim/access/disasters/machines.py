@@ -18,6 +18,7 @@ from unittest import mock
 
 import pytest
 
+from agent.chain.admin.access_set import AccessSet
 from agent.mesh.admission.access_file import AccessFile
 from agent.process.home import Home, read_identity
 from discovery.errors import LocalError, Refused
@@ -28,6 +29,7 @@ from tests.sim.access.node import RunningNode
 from tests.sim.access.world import CommandResult, World, run_program, run_qd
 from tests.tui.deploy import fake_fleet
 from tests.tui.deploy.fake_host import NEW, FakeHost, archive, write
+from tui.client.stored_access import access_home
 from tui.deploy import python_choice, ssh_login
 from tui.deploy.packages import Bundle
 from tui.deploy.python_archive import PythonArchive
@@ -50,7 +52,7 @@ class Machine:
         self.node_id = ""
         """The id of the node that ran here last."""
 
-    def __str__(self) -> str:
+    def __repr__(self) -> str:
         return self.name
 
     @property
@@ -96,8 +98,11 @@ class Machine:
         rows = json.loads(result.stdout) if result.status == 0 else []
         return {row["id"] for row in rows if row["state"] in ("alive", "degraded", "draining")}
 
+    def stored_access(self) -> AccessSet:
+        return AccessFile(access_home(self.home, MESH), MESH).read()
+
     def stored_removals(self) -> set[str]:
-        return set(AccessFile(self.home, MESH).read().state.removed)
+        return set(self.stored_access().state.removed)
 
     def holds(self, secret: str) -> bool:
         return self.node.components.resources.context.folder.secrets.secret(secret) is not None

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import contextlib
+from collections.abc import Callable, Iterator
 
 from tests.sim.access.disasters.machines import Machine
 from tests.sim.access.disasters.site import Host, Key, Site
@@ -21,16 +22,42 @@ def removals_are_kept(site: Site) -> None:
         for key in disk.revoked:
             assert responses[key] not in ROLES, f"{host} had revoked {key}, and now gives it a role"
         disk.revoked |= {key for key, response in responses.items() if response == "revoked"}
+        access = host.machine.stored_access()
         for theft in site.thefts:
-            if theft.is_locked_out and theft.key in disk.revoked:
+            if theft.is_locked_out and theft.key in disk.revoked and theft.lock_out_ids <= access.ids:
                 for key in theft.accomplices:
                     role = host.machine.response_to(key.identity)
                     assert role not in ROLES, f"{host} has locked out {theft}, and gives {key} a role"
-        removed = host.machine.stored_removals() & site.removed
+        removed = access.state.removed.keys() & site.removed
         assert disk.removed <= removed, f"{host} has dropped a removal"
         disk.removed = frozenset(removed)
         if any(machine.node and machine.node_id in removed for machine in site.machines):
             assert removed.isdisjoint(host.machine.live_nodes()), f"{host} lists a removed node"
+
+
+@contextlib.contextmanager
+def start_follows_current_hosts(site: Site, host: Host) -> Iterator[None]:
+    """A host that starts in the block obeys no key that a reachable peer has revoked, and takes none of its removals."""
+    own = host.machine.stored_access()
+    expected = []
+    for peer in site.reached_by(host.machine):
+        peers = peer.machine.stored_access()
+        if peer.machine.node_id in own.state.members and host.machine.node_id in peers.state.members:
+            # The host can't accept every revocation: it may lack a first operator, or be on the other side already.
+            caught_up = own.merged(peers.records).access
+            expected += [
+                (key, caught_up) for key in peer.disk.revoked if key.fingerprint in caught_up.state.cuts
+            ]
+    yield
+    for pause_s in (0, POLL_S) if expected else ():
+        site.world.run_for(pause_s)
+        access = host.machine.stored_access()
+        for key, caught_up in expected:
+            assert host.machine.response_to(key.identity) not in ROLES, (
+                f"{host} starts, and gives {key} a role"
+            )
+            signed_ids = {entry.id for entry in access.entries if key.fingerprint in entry.keys}
+            assert signed_ids.intersection(access.removal_ids) <= caught_up.ids, f"{host} follows {key}"
 
 
 def success_is_true(site: Site, admin: Machine, key: Key, result: CommandResult, known: list[Host]) -> None:
@@ -53,12 +80,6 @@ def secrets_stay_with_holders(site: Site) -> None:
             assert host.may_hold_secrets or not host.machine.holds(name), f"{host} has the secret {name}"
 
 
-def root_reads_only_its_host(site: Site, reader: Machine, other: Host) -> None:
-    """Looks for the setting `bind`."""
-    result = reader.qd("config", str(other), "--via", reader.node_id)
-    assert other.machine.addr[0] not in result.stdout, f"root on {reader} reads the settings of {other}"
-
-
 def hosts_rejoin(site: Site, hosts: list[Host]) -> None:
     """The hosts list each other, and agree on the honest revocations and removals."""
 
@@ -79,7 +100,7 @@ def hosts_rejoin(site: Site, hosts: list[Host]) -> None:
 
 
 def admin_is_in_control(site: Site, admin: Machine) -> None:
-    """The admin commands every host, and no thief does."""
+    """The admin commands every host, and no thief does. The hosts agree, or they would withhold secrets."""
     hosts_rejoin(site, site.hosts)
     refusing = [str(host) for host in site.hosts if host not in site.obeying(admin)]
     assert not refusing, f"{admin} is locked out of {refusing}"
@@ -88,7 +109,14 @@ def admin_is_in_control(site: Site, admin: Machine) -> None:
         for theft in site.thefts:
             for key in (theft.key, *theft.accomplices):
                 assert host.machine.response_to(key.identity) not in ROLES, f"{host} gives {key} a role"
-            assert theft.machine.node_id not in live, f"{host} lists the node of {theft}"
+            for machine in (theft.machine, *theft.moles):
+                assert machine.node_id not in live, f"{host} lists the node of {machine}"
+
+    def differing() -> list[str]:
+        digest = site.hosts[0].machine.stored_access().digest
+        return [str(host) for host in site.hosts if host.machine.stored_access().digest != digest]
+
+    _wait_until_empty(site, differing, f"the access records of {site.hosts[0]} still differ from those of")
 
 
 def no_agent_fails(site: Site) -> None:

@@ -77,6 +77,12 @@ class Theft:
     token: str = ""
     """An unused invitation that the thief has signed."""
     is_locked_out: bool = False
+    lock_out_ids: frozenset[bytes] = frozenset()
+    """The ids of the revocations and removals that the admin had after the lock-out."""
+    known_since_s: float | None = None
+    """The time of the theft, if the admins know it."""
+    moles: list[Machine] = field(default_factory=list)
+    """The hosts that the thief has admitted."""
 
     def __str__(self) -> str:
         return f"the thief of {self.host or self.key}"
@@ -91,6 +97,8 @@ class Site:
         self.founding_hosts: list[Host] = []
         """The hosts that every admin has heard of."""
         self.laptops: list[Machine] = []
+        self.leavers: list[Machine] = []
+        """The laptops of former colleagues."""
         self.thefts: list[Theft] = []
         self.machines: list[Machine] = []
         self.backups: dict[Machine, Path] = {}

@@ -9,13 +9,15 @@ from unittest import mock
 from agent.chain.admin.access_record import signed_record
 from agent.chain.journal.journal import Journal
 from agent.mesh.admission.access_file import AccessFile
+from agent.mesh.admission.bootstrap import store_joined_key
 from agent.process.home import make_identity
 from agent.process.home.own_keys import public_file
 from discovery import versions
 from discovery.errors import LocalError
+from discovery.identity import Identity
 from discovery.member import addr_text
 from tests.sim.access.clock import START_S
-from tests.sim.access.disasters.machines import MESH
+from tests.sim.access.disasters.machines import MESH, Machine
 from tests.sim.access.disasters.site import Site, Theft
 from tui.client.stored_access import access_home
 
@@ -28,7 +30,8 @@ def steal_laptop(site: Site) -> None:
     site.require(site.key_of(laptop) not in [theft.key for theft in site.thefts])
     site.story.append(f"a thief copies the folder of {laptop}")
     machine = site.new_machine(f"thief-of-{laptop}", site.copy_folder(laptop.home.root))
-    site.thefts.append(Theft(machine, site.key_of(laptop)))
+    known_since_s = time.time() if site.chance("--since") else None
+    site.thefts.append(Theft(machine, site.key_of(laptop), known_since_s=known_since_s))
 
 
 def steal_host(site: Site) -> None:
@@ -73,6 +76,23 @@ def backdate_grant(site: Site) -> None:
     site.run(theft.machine, "operators", host.machine.via)
 
 
+def backdate_admission(site: Site) -> None:
+    """Starts a host that stores no stolen key, and whose admission seems older than the theft. Only `--since` finds it."""
+    theft = site.choose(theft for theft in site.thefts if theft.known_since_s and theft.machine.home.meshes())
+    site.require(not theft.moles)
+    site.story.append(f"{theft} admits a host with an early date")
+    mole = site.new_machine("mole", site.copy_folder(theft.machine.home.root))
+    mole.home.operator_key_file.unlink()
+    make_identity(mole.home.operator_key_file, "root@mole")
+    node_key = Identity.generate()
+    store_joined_key(mole.home, MESH, node_key)
+    nodes = [{"pub": node_key.pub, "name": mole.name, "secrets": True}]
+    record = signed_record(theft.key.identity, "admit", MESH, {"nodes": nodes}, START_S * 1000)
+    AccessFile(mole.home, MESH).add([record])
+    theft.moles.append(mole)
+    _start(site, mole, mole.name)
+
+
 def _new_accomplice(site: Site, theft: Theft) -> str:
     key = site.name_key(make_identity(site.new_folder() / "key", "accomplice"), "an accomplice's key")
     theft.accomplices.append(key)
@@ -107,9 +127,13 @@ def start_node(site: Site) -> None:
     theft = site.choose(theft for theft in site.thefts if theft.host is None and theft.machine.home.meshes())
     site.require(theft.machine.node is None)
     site.story.append(f"{theft} starts an agent")
+    _start(site, theft.machine, "intruder")
+
+
+def _start(site: Site, machine: Machine, name: str) -> None:
     seeds = tuple(addr_text(host.machine.addr) for host in site.hosts)
     with contextlib.suppress(LocalError):
-        theft.machine.start_node(mesh=MESH, name="intruder", join=seeds)
+        machine.start_node(mesh=MESH, name=name, join=seeds)
 
 
 def lie(site: Site) -> None:
