@@ -12,6 +12,10 @@ from agent.process.host_time import ClockStep
 from agent.process.masking import Masked
 from agent.spec.check_rules import FAILURES
 
+FRESH_PERIODS = 3
+"""Number of probe intervals after which a result is too old to use."""
+NAMED = 3
+"""Maximum number of hosts or addresses named in the reason for a check's state."""
 UnixMs = Annotated[int, Meta(ge=0, le=2**53)]
 NodeId = Annotated[str, Meta(pattern=r"^[0-9a-f]{16}\Z")]
 

@@ -8,16 +8,12 @@ from collections.abc import Container, Iterable, Sequence
 from agent.checks.check_status import WAITING, CheckStatus, Now, TimedResult, median
 from agent.checks.history import CONCLUSIVE_STATES
 from agent.checks.probers import Roster, Target
-from agent.checks.reports import Probed, Verdict
+from agent.checks.reports import FRESH_PERIODS, NAMED, Probed, Verdict
 from agent.core.lists.checks import DOWN, PARTIAL, PENDING, UNKNOWN, UP
 from agent.spec.check_rules import FAILURES
 from agent.spec.secret_rights import may_use_secrets
 from discovery.wording import some_names
 
-FRESH_PERIODS = 3
-"""Number of probe intervals after which a result is too old to use."""
-NAMED = 3
-"""Maximum number of hosts or addresses named in the reason for a check's state."""
 NamedResult = tuple[str, Probed]
 """The name of a probing host, and that host's result."""
 
