@@ -82,7 +82,8 @@ def stored_data(fleet: Fleet, agent: Agent) -> dict[str, Any]:
         for command, key in (("checks", "name"), ("contacts", "name"), ("secrets", "name"), ("specs", "id"))
     }
     audit = fleet.qd_json("audit", "--via", agent.name)
-    data["commands"] = {row["op_id"] for row in audit if row["op"] != "put"}  # a `put` is only in the journal
+    only_in_journal = ("put", "run")
+    data["commands"] = {row["op_id"] for row in audit if row["op"] not in only_in_journal}
     own_row = fleet.rows(agent)[agent.name]
     return data | {"id": own_row["id"], "tags": own_row["tags"]}
 
