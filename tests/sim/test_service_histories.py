@@ -69,12 +69,30 @@ def test_flood_on_a_slow_host_alerts_in_time_and_costs_work_in_proportion(host, 
         await asyncio.sleep(10)
         assert host.work["calls"] < 60 * REVISITS_MAX
 
-        for name in names:
-            host.start(name)
+    play(host, scenario)
+
+
+def test_flood_on_an_overloaded_host_has_its_true_age_and_can_be_resolved(host):
+    names = [f"worker@{number}.service" for number in range(100)]
+    for name in names:
+        host.install(name)
+        host.start(name)
+
+    async def scenario():
         await asyncio.sleep(20)
-        # The notifier asks for all of them, to resolve the alert.
-        report = await host.services.observe(True, names, usage=False)
-        assert [(row.state, row.ago_ms) for row in report.rows] == [("running", None)] * count
+        host.call_s = 0.01
+        for name in names:
+            host.exit(name, 2)
+        failed_s = time.monotonic()
+        rows = await host.services.failed_units()
+        age_s = max(row.since_ms or 0 for row in rows) / 1000
+        assert age_s == pytest.approx(time.monotonic() - failed_s, abs=1)
+
+        for name in names:
+            host.units[name] |= {"ActiveState": "inactive", "SubState": "dead"}
+        del host.units[names[-1]]  # systemd has unloaded it
+        report = await host.services.observe(True, names, usage=False)  # the notifier's request
+        assert [(row.state, row.ago_ms) for row in report.rows] == [("stopped", None)] * len(names)
 
     play(host, scenario)
 

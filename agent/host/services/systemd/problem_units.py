@@ -7,14 +7,12 @@ import logging
 import time
 from typing import NamedTuple
 
-import msgspec
-
 from agent.host.services.restart_loops import with_repeated_crashes
 from agent.host.services.service import Service, unit_state, with_crash
 from agent.host.services.systemd.run_journal import stopped_units
 from agent.host.services.systemd.systemd_dbus import SystemdConnection, UnitRow
 from agent.host.services.systemd.unit_crashes import UnitCrashes
-from agent.host.services.systemd.unit_rows import UnitDescriber, brief_row
+from agent.host.services.systemd.unit_rows import UnitDescriber, aged, brief_row
 from agent.host.services.systemd.unit_sweep import Sweep
 from agent.process.event_log import wall_ms
 from agent.spec.unit_names import OTHER_SUFFIXES, SUFFIX
@@ -34,12 +32,6 @@ class _Description(NamedTuple):
     read_at: float
     is_settled: bool
     """True for an old failure whose cause is known."""
-
-    def aged_row(self) -> Service:
-        if self.row.since_ms is None:
-            return self.row
-        age_ms = round((time.monotonic() - self.read_at) * 1000)
-        return msgspec.structs.replace(self.row, since_ms=self.row.since_ms + age_ms)
 
 
 class ProblemUnits:
@@ -78,7 +70,7 @@ class ProblemUnits:
         for unit in self._sweep.due(units, settled):
             known[unit] = await self._describe(manager, unit)
 
-        rows = [known[unit].aged_row() for unit in units if unit in known]
+        rows = [aged(known[unit].row, known[unit].read_at) for unit in units if unit in known]
         rows += await _brief_rows(manager, [unit for unit in units if unit not in known])
         return [self.with_crashes(row) for row in rows]
 

@@ -19,7 +19,7 @@ from agent.core.reading import NEVER, READ_TIMEOUT_S, Reading
 from agent.host.log_query import LogQuery
 from agent.host.services.expectations import Expectations
 from agent.host.services.process_table import user_of
-from agent.host.services.service import Outcome, Service, mark_stale, unit_state
+from agent.host.services.service import USER_SEPARATOR, Outcome, Service, mark_stale, unit_state
 from agent.host.services.systemd.journalctl import (
     FailureMessages,
     journal_permission_message,
@@ -38,7 +38,7 @@ from agent.host.services.systemd.unit_control import UnitControl, find_unit
 from agent.host.services.systemd.unit_crashes import units_changed_ns
 from agent.host.services.systemd.unit_details import UnitOutput, find_output
 from agent.host.services.systemd.unit_ends import monotonic_us
-from agent.host.services.systemd.unit_rows import UnitDescriber, brief_row, with_installed_services
+from agent.host.services.systemd.unit_rows import UnitDescriber, aged, brief_row, with_installed_services
 from agent.process.machine import machine
 from agent.process.masking import Source, mask
 from agent.process.system.path_calls import call_on_path
@@ -104,7 +104,7 @@ class SystemdServices:
     async def named(self, names: Iterable[str]) -> Report[Service]:
         """Returns a row for each unit in `names` that exists, whatever its state.
 
-        The resolution of a flood asks for hundreds of units. Beyond REVISITS_MAX, only the states of loaded units are read.
+        The resolution of a flood asks for hundreds of units. Those beyond REVISITS_MAX get only a state, even if removed.
         """
         return await self._read("named", partial(self._list_named, names=names))
 
@@ -123,14 +123,18 @@ class SystemdServices:
 
         names = [name for name in names if name.endswith((SUFFIX, *OTHER_SUFFIXES))]
         await asyncio.gather(*map(describe, names[:REVISITS_MAX]))
-        if others := set(names[REVISITS_MAX:]):
-            loaded = await manager.services(suffixes=(SUFFIX, *OTHER_SUFFIXES))
-            rows += [brief_row(unit, adopted.get(unit.name)) for unit in loaded if unit.name in others]
+        # systemd unloads an inactive unit. Another user's units are read from that user's systemd.
+        if others := [name for name in names[REVISITS_MAX:] if USER_SEPARATOR not in name]:
+            loaded = {unit.name: unit for unit in await manager.services(suffixes=(SUFFIX, *OTHER_SUFFIXES))}
+            units = (loaded.get(name) or UnitRow(name, "", "inactive", "dead", "") for name in others)
+            rows += [brief_row(unit, adopted.get(unit.name)) for unit in units]
 
         wanted = {row.name for row in rows}
         if not rows:
             return []
-        rows = await self._watch_of(manager).apply(manager, rows)
+        watch = self._watch_of(manager)
+        await watch.poll(manager, is_urgent=True)
+        rows = await watch.apply(manager, rows)
         rows = await self._with_failed_runs(manager, rows, has_all_failures=False)
         return [row for row in rows if row.name in wanted]
 
@@ -266,10 +270,14 @@ class SystemdServices:
 
     async def _list_failed(self, manager: SystemdConnection, is_unchanged: bool) -> list[Service]:
         """Lists the failed and recently crashed units of one systemd instance."""
-        rows = await self._problems_of(manager).rows(manager, is_unchanged=is_unchanged)
-        rows = await self._watch_of(manager).apply(manager, rows)
-        rows = await self._with_failed_runs(manager, rows)
-        return [row for row in rows if row.bad]
+        problems = await self._problems_of(manager).rows(manager, is_unchanged=is_unchanged)
+        read_at = time.monotonic()
+        watch = self._watch_of(manager)
+        await watch.poll(manager)
+        rows = await self._with_failed_runs(manager, await watch.apply(manager, problems))
+        # An alert's `for` counts from the failure, so the time that a slow host took since then must not get lost.
+        listed = {row.name for row in problems}
+        return [aged(row, read_at) if row.name in listed else row for row in rows if row.bad]
 
     async def _list_rows(self, manager: SystemdConnection, every: bool) -> list[Service]:
         adopted = self._adopted_names()
@@ -289,7 +297,9 @@ class SystemdServices:
         rows += await asyncio.gather(*map(describe, filter(needs_details, loaded.values())))
         if every:
             rows = await with_installed_services(manager, rows, loaded)
-        rows = await self._watch_of(manager).apply(manager, rows, with_notes=True, in_full=every)
+        watch = self._watch_of(manager)
+        await watch.poll(manager, is_urgent=not every)
+        rows = await watch.apply(manager, rows, with_notes=True, in_full=every)
         return await self._with_failed_runs(manager, rows, is_client_request=True)
 
     async def control(self, verb: str, name: str, own_unit: str | None, node: str) -> Outcome:

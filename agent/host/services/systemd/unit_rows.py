@@ -52,6 +52,13 @@ def brief_row(unit: UnitRow, wanted_as: str | None = None) -> Service:
     return Service(name=unit.name, kind="unit", state=state, wanted_as=wanted_as, bad=is_down)
 
 
+def aged(row: Service, read_at: float) -> Service:
+    """Returns a row that was read at a monotonic time, with its age as of now."""
+    if row.since_ms is None:
+        return row
+    return msgspec.structs.replace(row, since_ms=row.since_ms + round((time.monotonic() - read_at) * 1000))
+
+
 class UnitDescriber:
     """Converts loaded systemd units to service rows, with the journal's explanation for each failure."""
 

@@ -21,6 +21,8 @@ class Sweep(Generic[Key]):
     def __init__(self) -> None:
         self._visited: dict[Key, None] = {}
         """The units that have been read, least recently read first."""
+        self.is_behind = False
+        """True if the last poll ran out of time."""
 
     def due(self, units: Iterable[Key], settled: Container[Key] = ()) -> Iterator[Key]:
         """Yields the units to read now, new ones first. The `settled` units aren't read again."""
@@ -33,5 +35,6 @@ class Sweep(Generic[Key]):
             yield unit
             self._visited.pop(unit, None)
             self._visited[unit] = None
-            if time.monotonic() >= deadline:
+            self.is_behind = time.monotonic() >= deadline
+            if self.is_behind:
                 return

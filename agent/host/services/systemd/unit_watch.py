@@ -67,6 +67,12 @@ class UnitWatch:
         """True if the services should be polled now, even if no unit has started or stopped."""
         return monotonic_us() >= self._due_us or self._timers.has_running_jobs
 
+    async def poll(self, manager: SystemdConnection, *, is_urgent: bool = False) -> None:
+        """Reads the services and timers. An urgent request, which has a short timeout, leaves a backlog to other polls."""
+        if not (is_urgent and self._sweep.is_behind):
+            async with self._lock:
+                await self._poll(manager)
+
     async def apply(
         self,
         manager: SystemdConnection,
@@ -75,13 +81,11 @@ class UnitWatch:
         with_notes: bool = False,
         in_full: bool = False,
     ) -> list[Service]:
-        """Polls systemd, and returns `rows` plus the units with problems that systemd doesn't report as failures.
+        """Returns `rows` plus the units with problems that systemd doesn't report as failures.
 
         Examples are an unexpected exit and a restart loop. `with_notes` also looks for failed reloads, which costs one
         request per unit. Unless `in_full` is set, only REVISITS_MAX of the added units get their details.
         """
-        async with self._lock:
-            await self._poll(manager)
         verdicts = self._timers.stopped_timers() | self._expectations.verdicts(self._source)
         if with_notes:
             for name in await _failed_reloads(manager):
