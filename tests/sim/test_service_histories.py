@@ -11,13 +11,14 @@ from agent.host.services.systemd.systemd_services import SystemdServices
 from agent.host.services.systemd.unit_ends import monotonic_us
 from agent.host.services.systemd.unit_sweep import REVISITS_MAX
 from discovery.errors import Unreachable
-from tests.agent.host.services.fake_engine import container_engine
+from tests.agent.host.services.fake_engine import container_engine, now
 from tests.agent.host.services.simulated_systemd import SimulatedSystemd
 from tests.drills.bounds import FOR_S, MARGIN_S
 
 APP = "app.service"
 JOB = "backup.service"
 HOUR_S = 3600
+NEVER = "0001-01-01T00:00:00Z"
 ALERT_S = FOR_S["service failed"] + MARGIN_S
 
 
@@ -326,6 +327,8 @@ STOCK_JOBS = {
     "logrotate": ("*-*-* 00:00:00", 24 * HOUR_S, 0, 10),
     "fstrim": ("Mon *-*-* 00:00:00", 24 * HOUR_S, 1200, 10),
     "e2scrub_all": ("Sun *-*-* 03:10:00", 24 * HOUR_S, 300, 1800),
+    "dpkg-db-backup": ("*-*-* 00:00:00", 24 * HOUR_S, 0, 0),
+    "anacron": ("*-*-* 07..23:30:00", HOUR_S, 900, 60),  # sleeps before its daily, weekly and monthly jobs
     "phpsessionclean": ("*-*-* *:09,39:00", 1800, 0, 0),
 }
 
@@ -366,6 +369,15 @@ async def stop_docker(host, engine):
     host.stop("docker.service")
 
 
+async def update_container(engine):
+    """Replaces the container as `docker compose up` does, which starts it once its dependencies are healthy."""
+    await engine.carry_out("stop")
+    engine.restarts, engine.created = 0, now()
+    engine.state |= {"Status": "created", "ExitCode": 0, "StartedAt": NEVER, "FinishedAt": NEVER}
+    await asyncio.sleep(120)
+    engine.starts()
+
+
 async def install_patches(host, engine):
     await stop_docker(host, engine)
     for name in ("ssh.service", "nginx.service", "rsyslog.service"):
@@ -394,7 +406,9 @@ def test_day_of_stock_debian_with_docker_patches_and_reboots_raises_no_alert(
             await start_docker(host, engine)
             work = [run_job(host, rng, name) for name in STOCK_JOBS]
             tasks = [group.create_task(each) for each in (*work, recycle(host, "queue-worker.service", 900))]
-            await asyncio.sleep(11 * HOUR_S)
+            await asyncio.sleep(4 * HOUR_S)
+            await update_container(engine)
+            await asyncio.sleep(7 * HOUR_S)
             await install_patches(host, engine)
             await asyncio.sleep(HOUR_S)
             assert host.failed.unwatched() == []
