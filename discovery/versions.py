@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NoReturn
 
 from discovery.errors import Refused
 from discovery.time_units import DAY_MS
@@ -61,6 +61,18 @@ def require_one_version(live_hosts: Iterable[Record | Mapping[str, object]]) -> 
     if others:
         names = (str(host["name"]) if isinstance(host, Mapping) else host.name for host in others)
         raise Refused("old_build", other_version(*names))
+
+
+def refuse_old_qd(*_: object) -> NoReturn:
+    """Refuses what only a `qd` of 0.7.0 requests: an unsigned invitation or join, or the second step of a lock-out."""
+    raise Refused("old_build", "this `qd` is too old for that; upgrade it, and repeat the command")
+
+
+def require_current_token(record_id: bytes) -> None:
+    """Raises Refused `old_build` for an invitation token of 0.7.0, which names no signed record."""
+    if not record_id:
+        problem = "token: comes from an older version"
+        raise Refused("old_build", f"{problem}; get a new one with this version's `qd invite`")
 
 
 def checks_tickets(node: Record) -> bool:

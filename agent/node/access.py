@@ -11,7 +11,7 @@ from agent.mesh.access.version_checks import VersionChecks
 from agent.mesh.admission.genesis_file import first_operator_lines
 from agent.mesh.admission.invitations import Invitations
 from agent.mesh.admission.join_bundle import JoinBundles
-from agent.mesh.admission.own_admission import own_records, sibling_records
+from agent.mesh.admission.own_admission import own_records
 from agent.mesh.federation.fanout import Fanout
 from agent.migrations.copied_cleanup import CopiedLineCleanup
 from agent.migrations.copied_lines import KnownCopies
@@ -21,7 +21,6 @@ from agent.node.network import Network
 from agent.process.event_log import wall_ms
 from agent.programs.node_chains import NodeChains
 from discovery.identity import id_text
-from discovery.member import Record
 
 
 class Access(msgspec.Struct, frozen=True):
@@ -43,11 +42,7 @@ def make_access(
     imports.run()
     access.apply(own_records(context, access.access))
 
-    def recognise(record: Record) -> None:
-        imports.recognise(record)
-        access.apply(sibling_records(context, access.access, record))
-
-    gate = MemberGate(access, gossip.pool, network.router, fanout, network.access_sync.ask, recognise)
+    gate = MemberGate(access, gossip.pool, network.router, fanout, network.access_sync.ask, imports.recognise)
 
     def has_signed(fingerprint: str) -> bool:
         return chains.admin.last_position(fingerprint) is not None

@@ -6,6 +6,7 @@ access file comes from a copy in the journal instead, because the inventory also
 
 from __future__ import annotations
 
+import base64
 import logging
 from collections.abc import Iterator
 
@@ -20,6 +21,7 @@ from agent.context.node_context import NodeContext
 from agent.core.ops.message import VERBS, Op, decode_op
 from agent.core.ops.op_args import Forget
 from agent.mesh.admission.node_access import NodeAccess
+from agent.mesh.admission.own_admission import folder_admission
 from agent.mesh.inventory.inventory import Inventory
 from agent.mesh.inventory.inventory_entry import replaced_nodes
 from agent.migrations.journal_facts import NO_INVENTORY_FACT
@@ -29,6 +31,7 @@ from discovery.error_log import log_and_ignore
 from discovery.errors import Refused
 from discovery.identity import id_text, node_id
 from discovery.member import Record
+from discovery.versions import runs_this_version
 
 logger = logging.getLogger(__name__)
 
@@ -97,11 +100,21 @@ class AccessImport:
             self._context.journal.set(NO_INVENTORY_FACT, None)
 
     def recognise(self, record: Record) -> None:
-        """Inherits a former member of which only the key is known, now that it shows its name and the mesh key."""
-        if record.pub.hex() in self._unnamed and not self._access.is_member(record.id):
+        """Accepts a node that has shown the mesh key, if it is a former member whose name was unknown, or if it runs in this
+        folder and its version can't sign its own admission."""
+        access = self._access
+        if access.is_member(record.id) or access.is_removed(record.id):
+            return
+        if record.pub.hex() in self._unnamed:
             self._unnamed.remove(record.pub.hex())
             # The time 0 keeps a node out that a lock-out has left out since.
-            self._access.inherit([InheritedMember(record.pub, record.name, 0)])
+            access.inherit([InheritedMember(record.pub, record.name, 0)])
+        elif not runs_this_version(record) and self._runs_in_this_folder(record):
+            access.apply(folder_admission(self._context, access.access, record.pub, record.name, record.kind))
+
+    def _runs_in_this_folder(self, record: Record) -> bool:
+        node = (self._context.mesh, record.name, base64.b64encode(record.pub).decode())
+        return any((entry.mesh, entry.name, entry.pub) == node for entry in self._context.home.running())
 
     def mark_done(self) -> None:
         """Notes that the next start needs no import. Call it once the imported set is on disk."""

@@ -201,7 +201,7 @@ def test_lock_out_beside_0_7_0_expels_the_thief_and_replaces_the_key_after_the_u
     by_previous_qd = subprocess.run(
         argv("tui.cli", *words), env=env, capture_output=True, text=True, timeout=180
     )
-    assert by_previous_qd.returncode != 0 and "can't finish the lock-out" in by_previous_qd.stderr
+    assert by_previous_qd.returncode != 0 and "is too old for that" in by_previous_qd.stderr
     assert mesh_keys(current) == mesh_keys(previous) == keys
 
     upgrade(previous)
@@ -211,13 +211,41 @@ def test_lock_out_beside_0_7_0_expels_the_thief_and_replaces_the_key_after_the_u
     assert set(deaths(*remaining)) <= {"web-3"}
 
 
-def test_lock_out_in_a_mesh_of_only_0_7_0_expels_the_thief(site: Site, previous_code: Path) -> None:
-    host, stolen = site.deploy("web-1", "web-2")
-    run_previous(host, previous_code)
-    wait_for_members(host.own, stolen.own)
+@pytest.mark.parametrize("entry", ["web-1", "web-2"], ids=["via-upgraded", "via-0.7.0"])
+def test_lock_out_of_a_key_expels_its_host_from_both_versions(
+    site: Site, previous_code: Path, entry: str
+) -> None:
+    current, previous, exposed = site.deploy("web-1", "web-2", "web-3")
+    run_previous(previous, previous_code)
+    wait_for_members(current.own, previous.own, exposed.own)
+    wait_for_host_cards(previous.own)
 
-    report = lock_out(site.desk, "forget", "web-2", status=1)
+    report = lock_out(site.desk, "operators", "revoke", fingerprint(exposed.key), "--via", entry, status=1)
 
-    assert "web-1 runs another version" in report["problems"][0]
-    wait_for_members(host.own)
-    assert accepted_logins(stolen, host.own) == set()
+    assert report["left_out"] == ["web-3"]
+    wait_for_members(current.own, previous.own)
+    assert [accepted_logins(exposed, host.own) for host in (current, previous)] == [set(), set()]
+
+
+def test_lock_out_in_a_mesh_of_only_0_7_0_expels_the_thief_and_admits_no_copy(
+    site: Site, previous_code: Path
+) -> None:
+    *staying, stolen = site.deploy("web-1", "web-2", "web-3")
+    for host in (*staying, stolen):
+        run_previous(host, previous_code)
+    remaining = [host.own for host in staying]
+    wait_for_members(*remaining, stolen.own)
+    wait_for_host_cards(remaining[0])
+
+    report = lock_out(site.desk, "forget", "web-3", "--via", "web-1", status=1)
+
+    assert "web-1, web-2 run another version" in report["problems"][0]
+    wait_for_members(*remaining)
+    # The mesh key is still valid, and 0.7.0 otherwise admits every node that has it.
+    joins = [word for host in remaining for word in ("--join", address(host))]
+    second = stolen.agent("second", *PATIENT, *joins)
+    second.argv[:1] = argv("agent.cli")
+    second.env = stolen.own.env
+    second.start().wait("node.state_changed", to="alive")
+    assert [members(host) for host in remaining] == [{"web-1", "web-2"}] * 2
+    assert [accepted_logins(stolen, host) for host in remaining] == [set(), set()]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 
 import msgspec
@@ -14,7 +14,7 @@ from agent.chain.admin.access_set import AccessSet
 from agent.core.api.access import MEMBERS
 from agent.core.api.admission import JoinBundle
 from agent.core.api.greet import SEEDS_MAX
-from agent.core.ops.access_args import REMOVED_MAX, Admitted
+from agent.core.ops.access_args import Admitted
 from agent.core.ops.message import NAMESPACE
 from agent.mesh.admission.access_exchange import to_wire_records
 from agent.mesh.admission.access_file import AccessFile
@@ -46,7 +46,7 @@ from tui.deploy.membership import MeshMembership
 from tui.deploy.planned_host import PlannedHost
 from tui.deploy.reclaim_home import TrustedAccess
 from tui.deploy.ssh_login import HostError
-from tui.ops.access_change import remove_nodes
+from tui.ops.access_change import remove_fields, remove_nodes
 from tui.ops.admit_nodes import (
     admit_fields,
     admit_inherited,
@@ -333,7 +333,7 @@ class Admissions:
             raise Refused("old_build", other_version(old_client.name))
         return client
 
-    async def _sign_offline(self, verb: str, batches: Sequence[Mapping[str, object]]) -> None:
+    async def _sign_offline(self, verb: str, batches: Iterable[Mapping[str, object]]) -> None:
         signer = await self.membership.scope.signer()
         for fields in batches:
             message = access_message(verb, self._mesh, fields, wall_ms())
@@ -426,7 +426,7 @@ class Admissions:
                     f"`qd rotate-key --retire 1s --mesh {self._mesh}` replaces it"
                 )
                 return []
-            await self._sign_offline("remove", _remove_fields(sorted(nodes)))
+            await self._sign_offline("remove", remove_fields(nodes))
             if others_stay:
                 raise Unreachable(
                     f"no host of {self._mesh} responds; your next command that reaches one tells it"
@@ -435,7 +435,3 @@ class Admissions:
             logger.debug("mesh %s: the removal failed: %s", self._mesh, error)
             return [str(error)] if others_stay else []
         return []
-
-
-def _remove_fields(nodes: Sequence[str]) -> list[dict[str, object]]:
-    return [{"nodes": nodes[start : start + REMOVED_MAX]} for start in range(0, len(nodes), REMOVED_MAX)]

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from agent.core.lists.listing import Query
 from agent.core.lists.operators import OPERATORS, ListedOperator
 from discovery.versions import is_too_old
+from tui.client.access_sync import has_access_set
 from tui.client.all_nodes import list_all_nodes
 from tui.client.client import Client
 from tui.keys.known_hosts import KnownHost, update_from_row
@@ -41,6 +42,6 @@ async def read_view(client: Client, known: Sequence[KnownHost]) -> MeshView:
         hosts=list({host.id: host for host in (*listed, *known)}.values()),
         keys=listing.typed_rows(),
         own_keys=listing.more.get("own_keys", {}),
-        stolen=() if "access" in client.hello else listing.more.get("stolen", ()),
+        stolen=() if has_access_set(client) else listing.more.get("stolen", ()),
         too_old={row.id for row in rows if row.is_up and is_too_old(row.data)},
     )

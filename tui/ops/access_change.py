@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field
 
 from agent.chain.admin.access_record import AccessRecord
@@ -94,14 +94,21 @@ async def send_removal(
     """Sends `remove`, with the fields of `Remove`. Raises Refused `old_build` if the agent has no access set."""
     if not has_access_set(client):
         raise Refused("old_build", other_version(client.name))
+    for fields in remove_fields(nodes, stolen, invitations):
+        require_done(await send_access_op(client, signer, "remove", fields, timeout_s), "removing nodes")
+
+
+def remove_fields(
+    nodes: Collection[str], stolen: Collection[str] = (), invitations: Collection[str] = ()
+) -> Iterator[dict[str, object]]:
+    """Yields the arguments of as many `remove` ops as the nodes and invitations need."""
     for start in range(0, max(len(nodes), len(invitations)), REMOVED_MAX):
         batch = sorted(nodes)[start : start + REMOVED_MAX]
-        fields = {
+        yield {
             "nodes": batch,
             "stolen": [node for node in batch if node in stolen],
             "invitations": sorted(invitations)[start : start + REMOVED_MAX],
         }
-        require_done(await send_access_op(client, signer, "remove", fields, timeout_s), "removing nodes")
 
 
 async def remove_nodes(client: Client, signer: Signer, nodes: Collection[str], timeout_s: float) -> Spread:

@@ -172,7 +172,8 @@ async def admit_inherited(scope: Scope, client: Client, besides: Collection[str]
 
     signed = {*access.state.removed, *(node for node, member in members.items() if member.op_id)}
     unsigned = [node for node in inherited if id_of(node.pub) not in signed]
-    agreed = [node for node in unsigned if is_credible and _is_in_all(node, views.values())]
+    known_to_all = {(id_of(node.pub), node.name) for node in unsigned}.intersection(*views.values())
+    agreed = [node for node in unsigned if is_credible and (id_of(node.pub), node.name) in known_to_all]
     await admit_nodes(scope, client, [Admitted(node.pub, node.name, None) for node in agreed])
     if agreed:
         print_notice(f"signed for the members from before the upgrade: {', '.join(_names(agreed))}")
@@ -197,10 +198,6 @@ async def _members_at(sync: AccessSync, host: KnownHost) -> set[tuple[str, str]]
                 }
             return {(row.id, row.name) for row in await list_all_nodes(client, client.mesh)}
     return None
-
-
-def _is_in_all(node: UnsignedNode, views: Iterable[set[tuple[str, str]]]) -> bool:
-    return all((id_of(node.pub), node.name) in view for view in views)
 
 
 def _names(nodes: Iterable[UnsignedNode]) -> list[str]:

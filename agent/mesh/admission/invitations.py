@@ -41,6 +41,7 @@ from discovery.errors import Refused
 from discovery.member import Addr, addr_text
 from discovery.rpc import Empty
 from discovery.sshkey import blob_of, pub_fingerprint
+from discovery.versions import refuse_old_qd
 from discovery.wording import span_text
 
 if TYPE_CHECKING:
@@ -52,7 +53,6 @@ logger = logging.getLogger(__name__)
 
 OPEN_MAX = 64
 REFUSAL_EVENTS_PER_MINUTE = 10
-OLD_QD = "this qd is too old to add a host to the mesh; install the version that the hosts run"
 
 
 class Invitations:
@@ -106,16 +106,13 @@ class Invitations:
 
     def methods(self) -> dict[str, Handler]:
         return {
-            **INVITE.serve(self._refuse_old_qd),
+            **INVITE.serve(refuse_old_qd),
             **INVITER.serve(self._describe_inviter),
             **ADMISSION.serve(self._preview),
             **JOIN.serve(self._redeem),
             **JOINED_ACCESS.serve(self._access_page),
             **JOIN_KEYS.serve(self._keys_for_admin),
         }
-
-    async def _refuse_old_qd(self, link: Link, request: Empty) -> Empty:
-        raise Refused("old_build", OLD_QD)
 
     async def _describe_inviter(self, link: Link, request: Empty) -> Inviter:
         open_count = sum(self._state(invitation) == "open" for invitation in self._invitations())
@@ -137,7 +134,7 @@ class Invitations:
     async def _redeem(self, link: Link, request: JoinRequest) -> JoinBundle:
         """Stores the caller's `join` record, and returns the keys and addresses for the new host."""
         if not request.message:
-            raise Refused("old_build", OLD_QD)
+            refuse_old_qd()
         invitation = self._invitation_of(link)
         record = AccessRecord(request.message, request.signature)
         args = read_entry(record, self._store.own.access.mesh).op.args

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import base64
 import logging
 
 from agent.chain.admin.access_record import AccessRecord, signed_record
@@ -17,8 +16,6 @@ from agent.process.system.small_files import locked_folder
 from discovery.error_log import log_and_ignore
 from discovery.errors import LocalError, Refused
 from discovery.identity import id_text
-from discovery.member import Record
-from discovery.versions import runs_this_version
 
 logger = logging.getLogger(__name__)
 
@@ -65,21 +62,10 @@ def own_records(context: NodeContext, access: AccessSet) -> list[AccessRecord]:
     identity = context.identity
     if any(invitation.joined == identity.pub for invitation in access.state.invitations.values()):
         return [signed_record(identity, "claim_name", context.mesh, {"name": context.name}, wall_ms())]
-    return _admission(context, access, identity.pub, context.name, context.settings.kind)
+    return folder_admission(context, access, identity.pub, context.name, context.settings.kind)
 
 
-def sibling_records(context: NodeContext, access: AccessSet, record: Record) -> list[AccessRecord]:
-    """Returns the record that admits a node of this folder whose version can't sign its own admission."""
-    node = id_text(record.id)
-    if node in access.state.members or node in access.state.removed or runs_this_version(record):
-        return []
-    sibling = (context.mesh, record.name, base64.b64encode(record.pub).decode())
-    if not any((entry.mesh, entry.name, entry.pub) == sibling for entry in context.home.running()):
-        return []
-    return _admission(context, access, record.pub, record.name, record.kind)
-
-
-def _admission(
+def folder_admission(
     context: NodeContext, access: AccessSet, pub: bytes, name: str, kind: str
 ) -> list[AccessRecord]:
     """Signs an admission with the folder's operator key, if that is a mesh admin."""

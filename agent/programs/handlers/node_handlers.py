@@ -33,6 +33,7 @@ from agent.programs.reconciler.node_lifecycle import refusal
 from discovery.errors import Refused
 from discovery.lifecycle import State
 from discovery.text import clean
+from discovery.versions import refuse_old_qd
 from discovery.wording import counted
 
 logger = logging.getLogger(__name__)
@@ -99,7 +100,7 @@ class NodeHandlers:
             "tag": Handler(self._tag, self._tags.check),
             "rotate_key": Handler(self._rotate_key),
             "lock_out": Handler(check=self._check_lock_out),
-            "finish_lock_out": Handler(check=self._refuse_old_client),
+            "finish_lock_out": Handler(check=refuse_old_qd),
         }
 
     def _check(self, op: Op) -> None:
@@ -130,9 +131,6 @@ class NodeHandlers:
         args = op.args_as(LockOutArgs)
         if op.message.target not in args.hosts or not set(args.hosts).isdisjoint(args.stolen):
             raise Refused("malformed", "a lock-out is sent to a host that stays, and no stolen node stays")
-
-    def _refuse_old_client(self, op: Op) -> None:
-        raise Refused("old_build", "this `qd` can't finish the lock-out; upgrade it, and repeat the command")
 
     async def _kill(self, op: Op, by: str) -> ApplyResult:
         """Shuts the node down. The result is `accepted` instead of `done` if daemons still have to stop."""

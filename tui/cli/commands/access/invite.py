@@ -22,6 +22,7 @@ from agent.core.api.admission import (
 )
 from discovery.errors import LocalError, Refused, RemoteError, Unreachable
 from discovery.rpc import Empty, Method, Request, Response
+from discovery.versions import require_current_token
 from discovery.wording import span_text, with_advice
 from tui.cli.common import STDIN, print_json, print_text, read_text, run_async, scoped
 from tui.cli.help_layout import QdCommand
@@ -139,10 +140,7 @@ async def _join(scope: Scope, token: Token) -> None:
 
     home = scope.home
     mesh = token.mesh
-    if not token.record_id:
-        raise Refused(
-            "old_build", "token: comes from an older version; get a new one with this version's `qd invite`"
-        )
+    require_current_token(token.record_id)
     node_key = Identity.generate()
     expired_for_s = time.time() - token.expires_s
     if expired_for_s > 0:
