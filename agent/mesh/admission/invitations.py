@@ -11,6 +11,7 @@ import logging
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 from weakref import WeakSet
 
@@ -55,35 +56,24 @@ OPEN_MAX = 64
 REFUSAL_EVENTS_PER_MINUTE = 10
 
 
+@dataclass(kw_only=True)
 class Invitations:
-    """Serves `qd invite`, `qd join` and `qd deploy`.
+    """Serves `qd invite`, `qd join` and `qd deploy`."""
 
-    `addrs()` returns the addresses at which other hosts can reach this agent, best first. `require_admin(key)` raises
-    Refused unless that key is an admin of the whole mesh now.
-    """
-
-    def __init__(
-        self,
-        *,
-        node: str,
-        store: AccessSync,
-        addrs: Callable[[], Sequence[Addr]],
-        bundles: JoinBundles,
-        require_admin: Callable[[bytes], None],
-        emit: Callable[..., Any],
-    ) -> None:
-        self.counters: Counter[str] = Counter()
-        """Number of refused join attempts, by refusal code."""
-        self._node = node
-        self._store = store
-        self._addrs = addrs
-        self._bundles = bundles
-        self._require_admin = require_admin
-        self._emit = emit
-        self._joined_links: WeakSet[Link] = WeakSet()
-        self._used_from: dict[bytes, str] = {}
-        """The address from which each invitation was used since this node started."""
-        self._refusals_at: deque[float] = deque()
+    node: str
+    store: AccessSync
+    addrs: Callable[[], Sequence[Addr]]
+    """Returns the addresses at which other hosts can reach this agent, best first."""
+    bundles: JoinBundles
+    require_admin: Callable[[bytes], None]
+    """Raises Refused unless a key is an admin of the whole mesh now."""
+    emit: Callable[..., Any]
+    counters: Counter[str] = field(default_factory=Counter)
+    """Number of refused join attempts, by refusal code."""
+    _joined_links: WeakSet[Link] = field(default_factory=WeakSet)
+    _used_from: dict[bytes, str] = field(default_factory=dict)
+    """The address from which each invitation was used since this node started."""
+    _refusals_at: deque[float] = field(default_factory=deque)
 
     def admits_key(self, pub: bytes, addr: Addr) -> bool:
         """Returns True if this key may log in as `join`.
@@ -100,7 +90,7 @@ class Invitations:
         invite = op.args_as(Invite)
         expires_at_ms = op.message.issued_at_ms + invite.ttl_ms
         key = pub_fingerprint(invite.pub) if invite.pub else None
-        self._emit(
+        self.emit(
             "admission.invited", by=by, operator=by, op_id=op.op_id, expires_at_ms=expires_at_ms, key=key
         )
 
@@ -121,15 +111,15 @@ class Invitations:
                 "too_many_invitations",
                 f"invite: {OPEN_MAX} invitations of this node are open; wait until one is used or expires",
             )
-        return Inviter(list(self._addrs())[:ADDRS_MAX], self._bundles.ring.generation, open_count)
+        return Inviter(list(self.addrs())[:ADDRS_MAX], self.bundles.ring.generation, open_count)
 
     async def _keys_for_admin(self, link: Link, request: Empty) -> JoinBundle:
-        self._require_admin(blob_of(link.login.key_line))
-        return self._bundles.bundle()
+        self.require_admin(blob_of(link.login.key_line))
+        return self.bundles.bundle()
 
     async def _preview(self, link: Link, request: Empty) -> MeshPreview:
         invitation = self._invitation_of(link)
-        return self._bundles.preview(self._state(invitation), invitation.op_id)
+        return self.bundles.preview(self._state(invitation), invitation.op_id)
 
     async def _redeem(self, link: Link, request: JoinRequest) -> JoinBundle:
         """Stores the caller's `join` record, and returns the keys and addresses for the new host."""
@@ -137,13 +127,13 @@ class Invitations:
             refuse_old_qd()
         invitation = self._invitation_of(link)
         record = AccessRecord(request.message, request.signature)
-        args = read_entry(record, self._store.own.access.mesh).op.args
+        args = read_entry(record, self.store.own.access.mesh).op.args
         if not isinstance(args, Join) or args.invitation != invitation.op_id:
             raise Refused("malformed", "the record doesn't use this invitation")
         self._require_open(link, invitation, self._state(invitation))
 
-        bundle = self._bundles.bundle()
-        merge = await self._store.add([record], Offer(link.addr[0], wall_ms()))
+        bundle = self.bundles.bundle()
+        merge = await self.store.add([record], Offer(link.addr[0], wall_ms()))
         # During a slow write, another host may have used the token, or its author may have been revoked.
         invitation = self._invitation_of(link)
         if not merge.added or invitation.joined != args.pub:
@@ -154,20 +144,20 @@ class Invitations:
         self._joined_links.add(link)
         self._used_from[invitation.pub] = link.addr[0]
         key = pub_fingerprint(invitation.pub)
-        self._emit("admission.joined", by=invitation.by, addr=addr_text(link.addr), key=key)
+        self.emit("admission.joined", by=invitation.by, addr=addr_text(link.addr), key=key)
         return bundle
 
     async def _access_page(self, link: Link, request: PageRequest) -> AccessPage:
         if link not in self._joined_links:
             raise Refused("login", "this connection hasn't joined")
-        access = self._store.own.access
+        access = self.store.own.access
         # Void records are included, so that the positions stay the same between two calls.
         rest = (entry.record for entry in access.entries[request.start :])
         return AccessPage(to_wire_records(first_page(rest, access.ids)))
 
     def _invitations(self) -> list[Invitation]:
         return [
-            each for each in self._store.own.access.state.invitations.values() if each.inviter == self._node
+            each for each in self.store.own.access.state.invitations.values() if each.inviter == self.node
         ]
 
     def _invitation_of(self, link: Link) -> Invitation:
@@ -187,12 +177,12 @@ class Invitations:
 
     def _withdrawal_reason(self, invitation: Invitation) -> str:
         """Returns why an unexpired invitation no longer works; else an empty string."""
-        ring = self._bundles.ring
+        ring = self.bundles.ring
         kept_generations = GENERATIONS_PER_ROTATION * (len(ring.secrets()) - 1)
         if ring.generation - invitation.args.generation > kept_generations:
             return "the mesh key was replaced after it was issued"
         try:
-            self._require_admin(invitation.signer)
+            self.require_admin(invitation.signer)
         except Refused as error:
             logger.debug("the author of an invitation is refused: %s", error.code)
             return "the key that issued it is no longer an admin"
@@ -221,4 +211,4 @@ class Invitations:
         if len(self._refusals_at) < REFUSAL_EVENTS_PER_MINUTE:
             logger.debug("join refused: %s", code)
             self._refusals_at.append(now)
-            self._emit("admission.refused", reason=code, addr=addr_text(addr), key=pub_fingerprint(pub))
+            self.emit("admission.refused", reason=code, addr=addr_text(addr), key=pub_fingerprint(pub))

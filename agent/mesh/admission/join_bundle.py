@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 
 import msgspec
 
@@ -21,47 +22,35 @@ from discovery.member import Addr
 from discovery.swim import Swim
 
 
+@dataclass
 class JoinBundles:
-    """Builds the preview and the key bundle for a joining host.
-
-    `own_addrs()` returns this node's current addresses. `has_signed(fingerprint)` returns True if that key has signed a
-    valid record in the replicated admin log.
-    """
-
-    def __init__(
-        self,
-        context: NodeContext,
-        swim: Swim,
-        keys: KeyRotation,
-        own_addrs: Callable[[], list[Addr]],
-        has_signed: Callable[[str], bool],
-    ) -> None:
-        self._context = context
-        self._swim = swim
-        self._keys = keys
-        self._own_addrs = own_addrs
-        self._has_signed = has_signed
+    context: NodeContext
+    swim: Swim
+    keys: KeyRotation
+    own_addrs: Callable[[], list[Addr]]
+    has_signed: Callable[[str], bool]
+    """Returns True if the key with this fingerprint has signed a valid record in the admin chain."""
 
     @property
     def ring(self) -> Ring:
-        return self._keys.ring
+        return self.keys.ring
 
     def preview(self, state: str, invitation: str) -> MeshPreview:
         """Returns the names and key checksums with which a host checks whether it can join.
 
         Raises Refused `incomplete` if a key file is unreadable.
         """
-        backbone_file = self._context.home.backbone_key_file
+        backbone_file = self.context.home.backbone_key_file
         try:
             backbone_checksum = None
             if backbone_file.exists():
                 backbone_checksum = key_checksum(read_secret(backbone_file, "backbone key"))
-            pub = self._context.mesh_identity().pub
+            pub = self.context.mesh_identity().pub
         except LocalError as error:
             raise Refused("incomplete", str(error)) from error
         return MeshPreview(
-            mesh=self._context.mesh,
-            node=self._context.name,
+            mesh=self.context.mesh,
+            node=self.context.name,
             mesh_pub=pub,
             ring=self.ring.order,
             backbone=backbone_checksum,
@@ -74,12 +63,12 @@ class JoinBundles:
         """Returns the keys, seeds and first operators for a new host. Raises Refused `incomplete` if a file is missing."""
         try:
             bundle = make_join_bundle(
-                self._context.home, self._context.mesh, self._keys.packed_ring(), self.seeds()
+                self.context.home, self.context.mesh, self.keys.packed_ring(), self.seeds()
             )
         except LocalError as error:
             raise Refused("incomplete", str(error)) from error
         # Only this machine has the admins that `qd operators revoke` saved here, so `check_first_keys` would refuse them.
-        genesis = without_redundant_admins(bundle.genesis, self._has_signed)
+        genesis = without_redundant_admins(bundle.genesis, self.has_signed)
         return msgspec.structs.replace(bundle, genesis=genesis)
 
     def seeds(self) -> list[Addr]:
@@ -87,10 +76,10 @@ class JoinBundles:
 
         Loopback addresses are included only if this node has no other address.
         """
-        own_addrs = self._own_addrs()
+        own_addrs = self.own_addrs()
         allow_loopback = all(map(is_loopback, own_addrs))
         seeds = [addr for addr in own_addrs if allow_loopback or not is_loopback(addr)]
-        for member in self._swim.members.values():
+        for member in self.swim.members.values():
             if not member.present:
                 continue
             addrs = [member.addr] if member.addr else []

@@ -69,7 +69,9 @@ def invite(scope: Scope, no_secrets: bool) -> None:
 
 
 async def _invite(scope: Scope, *, secrets: bool) -> None:
+    from agent.core.settings.option_parsers import host_port
     from agent.mesh.admission.invitation_token import TTL_MAX_MS, TTL_MIN_MS
+    from agent.process.system.addresses import is_loopback
     from tui.ops.admit_nodes import attach_upgraded
     from tui.ops.mesh_keys import issue_invitation
 
@@ -88,18 +90,11 @@ async def _invite(scope: Scope, *, secrets: bool) -> None:
         f"{', '.join(invitation['addrs'])}, run:"
     )
     print_notice("  qd join TOKEN")
-    if all(_is_loopback(addr) for addr in invitation["addrs"]):
+    if all(is_loopback(host_port(addr)) for addr in invitation["addrs"]):
         print_notice(
             f"{client.name} listens on loopback only, so the token works only on this host; start it "
             "with --bind :: to admit other hosts"
         )
-
-
-def _is_loopback(addr: str) -> bool:
-    from agent.core.settings.option_parsers import host_port
-    from agent.process.system.addresses import is_loopback
-
-    return is_loopback(host_port(addr))
 
 
 # --- join
@@ -117,11 +112,9 @@ def join(scope: Scope, token: str) -> None:
     Example:
       qd join TOKEN
     """
-    from agent.mesh.admission.invitation_token import decode_token
-
     if token == STDIN:
         token = read_text(STDIN, TOKEN_MAX_CHARS, "token", "; this is not a token")
-    run_async(_join(scope, decode_token(token)))
+    join_with_token(scope, token)
 
 
 def join_with_token(scope: Scope, text: str) -> str:
