@@ -23,7 +23,7 @@ def test_messages_keep_their_promises_in_any_history(seed: int) -> None:
         assert not faults, f"history {number}: {faults[0]}\n{history.story()}"
 
 
-@pytest.mark.parametrize("number", [811, 888, 1028, 2889, 3956, 700213])
+@pytest.mark.parametrize("number", [811, 888, 1028, 2889, 3956, 700213, 702413])
 def test_history_that_once_broke_a_promise(number: int) -> None:
     assert History(number).play() == []
 

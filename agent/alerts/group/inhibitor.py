@@ -265,6 +265,11 @@ class Inhibitor:
         returns_s = [now.s - (row.since_ms(now.s) or 0.0) / 1000 for row in missed if row.present]
         return not missed or any(responded_s >= at_s for at_s in returns_s)
 
+    def has_responded_since(self, alert: Alert, now: Now) -> bool:
+        """Returns True if the alert's host has responded since the alert began, or if that time is from a wrong clock."""
+        began_s = now.s - (now.ms - alert.began_ms) / 1000
+        return began_s > now.s or self._peers.responded_at(alert.node_id or "") >= began_s
+
     def has_happened(self, alert: Alert) -> bool:
         """Returns True if a resolved alert is known to have reported a real failure.
 

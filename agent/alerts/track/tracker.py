@@ -298,7 +298,7 @@ class AlertTracker:
             owned_rules.__contains__,
             lambda key, match: self.mutes.covers(key, match, now),
             lambda match: self._may_fire(match, now),
-            lambda alert: self._may_persist(alert) or self._floods.may_persist(alert, now),
+            lambda alert: self._may_persist(alert, now) or self._floods.may_persist(alert, now),
         )
         changed = [
             self._complete_fired(a, now) if a.is_firing or a.is_event else self._complete_resolved(a, now)
@@ -312,7 +312,7 @@ class AlertTracker:
     def _may_fire(self, match: Problem, now: Now) -> bool:
         return not (match.is_stale or match.is_recovering) and self.inhibitor.is_sure(match, now)
 
-    def _may_persist(self, alert: Alert) -> bool:
+    def _may_persist(self, alert: Alert, now: Now) -> bool:
         """Returns True if the alert should keep firing although its row no longer matches the rule.
 
         For example, a failed service's row disappears when its host goes offline, which is no recovery.
@@ -323,6 +323,8 @@ class AlertTracker:
         is_host_still_dead = alert.cause == DEAD and not self._is_present(alert)
         if is_host_still_dead:
             return self._rule_still_matches_on_dead_host(alert)
+        if alert.cause == DEAD and not self.inhibitor.has_responded_since(alert, now):
+            return True  # Another notifier has noticed the death sooner than this node.
         was_always_muted = not alert.owed
         if was_always_muted:
             # Nothing was sent, so resolving can't announce a false recovery. But a host beyond a partition may

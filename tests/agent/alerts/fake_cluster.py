@@ -313,7 +313,7 @@ class Host:
         self.record = replace(self.record, **fields)
         if "state" in fields:
             self.state = fields["state"]
-            self.since = time.monotonic()
+            self.since = self.heard_at = time.monotonic()
         for host in self.cluster.running:
             if host is not self:
                 for changed in host.swim.watchers:
