@@ -96,6 +96,25 @@ def test_since_keeps_what_is_older_than_the_theft_and_nothing_backdated(site: Si
     rules.admin_is_in_control(site, cat)
 
 
+def test_since_that_would_keep_no_host_names_the_way_out(site: Site) -> None:
+    ann, bob, _ = site.laptops
+    revoke = ("operators", "revoke", site.key_of(ann).fingerprint, "--stolen", "--yes")
+    refused = site.run(bob, *revoke, "--since=1d")
+    assert refused.status == 1 and "omit --since" in refused.stderr
+
+
+def test_read_only_host_of_the_other_side_returns_to_root_on_the_admins_side(site: Site) -> None:
+    ann, bob, _ = site.laptops
+    web_3 = site.hosts[2]
+    cut_off(site, bob, web_3.machine)
+    site.run(bob, "operators", "revoke", site.key_of(ann).fingerprint, "--yes").json()
+    admin_steps.deploy(site, bob, web_3, "--read-only").json()
+    site.run(ann, "operators", "revoke", "bob@laptop", "--yes").json()
+    accident_steps.heal(site)
+    admin_steps.deploy(site, ann, web_3, "--no-read-only").json()
+    assert [web_3.machine.response_to(each.key) for each in (ann, bob)] == ["admin", "revoked"]
+
+
 def test_host_restored_between_two_sides_obeys_nobody_until_it_is_deployed(site: Site) -> None:
     ann, bob, _ = site.laptops
     _, web_2, web_3 = site.hosts

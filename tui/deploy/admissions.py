@@ -156,7 +156,7 @@ class Admissions:
 
     async def _standing(self, host: InspectedHost, *, is_starting: bool = False) -> Standing:
         """Raises HostError if the host is on the other side of revocations in which the operator had no part."""
-        unshared = "; ".join(unshared_removals(host, self._access))
+        unshared = "; ".join(dict.fromkeys(unshared_removals(host, self._access)))
         if unshared:
             if not may_change_sides(host, self._access, await self._own_keys(), wall_ms()):
                 raise HostError(

@@ -34,7 +34,7 @@ from agent.chain.replication import feed_tables
 from agent.core.ops.operator_lines import parse_operators
 from agent.host.changes.tracker import HOST_STATE_FILE
 from agent.mesh.admission.access_file import AccessFile, parse_access
-from agent.mesh.admission.access_handover import with_first_operators
+from agent.mesh.admission.access_handover import handed_over, with_first_operators
 from agent.mesh.admission.genesis_file import GENESIS_FACT
 from agent.mesh.admission.key_replacement import CLIENT_KEY_COMMENT
 from agent.mesh.admission.rekey import replace_shared_keys
@@ -223,14 +223,13 @@ def _verified_access(home: Home, saved: Home, mesh: str, trusted: TrustedAccess)
     lack one of the operator's revocations or removals.
     """
     genesis = _trusted_genesis(home, saved, mesh, trusted)
-    saved_set = parse_access(_content(saved.mesh_access_file(mesh)), mesh, genesis) or AccessSet(
-        mesh, genesis
+    empty = AccessSet(mesh, genesis)
+    saved_set = parse_access(_content(saved.mesh_access_file(mesh)), mesh, genesis) or empty
+    agents_set = parse_access(_content(home.mesh_access_file(mesh)), mesh, genesis) or empty
+    roots_set = empty.merged(entry.record for entry in saved_set.entries).access
+    access = handed_over(
+        roots_set.with_inherited(saved_set.inherited), empty.merged(trusted.records).access, ()
     )
-    agents_set = parse_access(_content(home.mesh_access_file(mesh)), mesh, genesis) or AccessSet(
-        mesh, genesis
-    )
-    records = [*(entry.record for entry in saved_set.entries), *trusted.records]
-    access = AccessSet(mesh, genesis, (), saved_set.inherited).merged(records).access
     is_complete = all(record.id in access.ids or not _is_removal(record, mesh) for record in trusted.records)
     if not initial_state(genesis).roster or not is_complete:
         raise LocalError(

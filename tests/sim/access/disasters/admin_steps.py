@@ -40,8 +40,14 @@ def choose_admin(site: Site) -> tuple[Machine, list[str]]:
 
 
 def deploy(site: Site, admin: Machine, host: Host, *options: str) -> CommandResult:
+    cuts = host.machine.stored_access().state.cuts if host.disk.revoked else {}
     result = site.run(admin, "deploy", str(host), "--mesh", MESH, "--yes", *options)
     assert not re.search(r"\wError: ", result.stdout), "the installer has failed with an exception"
+    if site.key_of(admin).fingerprint in cuts and "your side refuses" in result.stderr:
+        # After mutual revocations, the host adopts the side of the admin who deploys it.
+        side = admin.stored_access().state
+        host.disk.revoked = {key for key in host.disk.revoked if key.fingerprint in side.cuts}
+        host.disk.removed = host.disk.removed.intersection(side.removed)
     if result.status == 0:
         host.disk.needs_deploy = len(site.thefts) > 0 and not site.is_calm()
     return result
@@ -192,6 +198,8 @@ def _lock_out(site: Site, admin: Machine, theft: Theft, *options: str) -> Comman
         is_name_taken = str(theft.host) in map(str, others)
         name = theft.node_id if is_name_taken else str(theft.host)
         result = site.run(admin, "forget", name, "--stolen", "--yes", *options)
+    if "omit --since" in result.stderr:
+        theft.known_since_s = None
     theft.is_locked_out = result.status == 0
     theft.lock_out_ids = frozenset(admin.stored_access().removal_ids)
     return result

@@ -221,8 +221,12 @@ async def _lock_out(
     theft = keeping_earlier_keys(theft, view)
     plan = plan_theft(theft, view, machine, wall_ms())
     if not plan.hosts:
-        problem = "no host of the mesh that would stay is running"
-        raise Fail(FAILED, f"{command}: {problem}; start one, or {GUIDE}: nothing was changed")
+        problem = f"no host of the mesh that would stay is running; start one, or {GUIDE}"
+        if any(node.is_host and node.is_up for node in plan.admitted):
+            problem = (
+                "the stolen key has admitted every running host since then; if that was you, omit --since"
+            )
+        raise Fail(FAILED, f"{command}: {problem}: nothing was changed")
     if plan.to_upgrade:
         problems.append(
             "the thief can read gossip until the mesh key is replaced: "
