@@ -77,7 +77,7 @@ def test_access_page_gives_each_command_the_role_that_it_needs() -> None:
     assert above_observe <= {name for command in documented for name in METHODS.get(command, ())}
 
 
-def test_security_page_lists_all_that_max_role_keeps_from_other_nodes() -> None:
+def test_access_page_lists_all_that_max_role_keeps_from_other_nodes() -> None:
     between_agents = {*METHODS["secrets set"], *METHODS["contacts test"]}
     documented = {
         name: set(ceilings)

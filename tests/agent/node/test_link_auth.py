@@ -69,7 +69,7 @@ class World:
             authority=Authority(Operators(self.home.operators_file), self._now),
             invitations=nobody,
             ssh_join=SshJoin(me, nobody, ring, nobody, nobody, Tasks("links")),
-            access=nobody,
+            access=SimpleNamespace(require_undisputed=lambda: None),  # type: ignore[arg-type]
         )
 
     def _emit(self, kind: str, **fields: Any) -> None:
