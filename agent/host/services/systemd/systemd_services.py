@@ -112,17 +112,17 @@ class SystemdServices:
         from agent.host.services.systemd.unit_sweep import REVISITS_MAX  # only for hosts with systemd
 
         adopted = self._adopted_names()
-        rows = []
 
-        async def describe(name: str) -> None:
+        async def describe(name: str) -> Service | None:
             # A container's name may have a unit suffix, yet be invalid.
             with log_and_ignore(logger, "reading a unit by name", Refused):
                 unit = await manager.unit(name)
                 if unit.load != "not-found" or unit.active != "inactive":
-                    rows.append(await self._describer.describe(manager, unit, adopted.get(name)))
+                    return await self._describer.describe(manager, unit, adopted.get(name))
+            return None
 
         names = [name for name in names if name.endswith((SUFFIX, *OTHER_SUFFIXES))]
-        await asyncio.gather(*map(describe, names[:REVISITS_MAX]))
+        rows = list(filter(None, await asyncio.gather(*map(describe, names[:REVISITS_MAX]))))
         # systemd unloads an inactive unit. Another user's units are read from that user's systemd.
         if others := [name for name in names[REVISITS_MAX:] if USER_SEPARATOR not in name]:
             loaded = {unit.name: unit for unit in await manager.services(suffixes=(SUFFIX, *OTHER_SUFFIXES))}
