@@ -20,7 +20,6 @@ from tests.fleet.machines import (
     MESH,
     Machine,
     Site,
-    address,
     fingerprint,
     lock_out,
     members,
@@ -67,8 +66,7 @@ def test_host_restored_from_before_a_lock_out_rejoins_by_itself_and_refuses_the_
 
     restore(web_2, snapshot)
     assert mesh_key(web_2) != mesh_key(web_1)
-    web_2.own.start().wait("node.ready")
-    assert role_at(web_2.own, key) is None
+    web_2.own.start()
 
     wait_for_members(web_1.own, web_2.own)
     assert role_at(web_1.own, key) is role_at(web_2.own, key) is None
@@ -134,35 +132,6 @@ def test_restored_host_on_which_the_thief_revoked_the_owner_gets_no_secret_and_n
     assert doctor.returncode == 1 and "may still work here or on web-2" in doctor.stdout
     assert (role_at(web_1.own, site.desk.key), role_at(web_1.own, key)) == ("admin", None)
     assert not web_2.has_secret("after the theft")
-
-
-def test_restored_host_between_the_owners_and_the_thiefs_side_accepts_nobody_until_it_is_deployed(
-    site: Site,
-) -> None:
-    honest, taken, restored = site.deploy("honest", "taken", "restored")
-    key = site.new_key("bob")
-    site.desk.grant(key, "admin")
-    wait_for_role([taken.own, restored.own], key, "admin")
-    restart(restored.own)  # saves the addresses of its peers
-    wait_for_members(honest.own, taken.own, restored.own)
-    snapshots = {host: site.copy(host, f"{host.name}-snapshot") for host in (taken, restored)}
-    lock_out(site.desk, "operators", "revoke", "bob")
-    for host, snapshot in snapshots.items():
-        restore(host, snapshot)
-    revoke_owner(site, taken, key)
-    taken.own.start().wait("node.ready")
-
-    restored.own.start().wait("node.ready")
-    assert role_at(taken.own, key) == "admin"
-    assert role_at(restored.own, key) is None
-    refused = site.desk.qd("nodes", "--via", address(restored.own))
-    assert "honest, taken disagree" in refused.stderr and "`qd deploy` for restored" in refused.stderr
-    assert not AccessFile(restored.files, MESH).read().state.cuts
-
-    AccessFile(restored.files, MESH).add(AccessFile(site.desk.files, MESH).read().records)
-    wait_for_role([restored.own], site.desk.key, "admin")
-    wait_until(lambda: "restored" in members(honest.own), "the deployed host has rejoined")
-    assert role_at(restored.own, key) is None
 
 
 @pytest.mark.parametrize("is_online", [True, False])

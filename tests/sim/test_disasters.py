@@ -126,6 +126,7 @@ def test_host_restored_between_two_sides_obeys_nobody_until_it_is_deployed(site:
     accident_steps.restore_snapshot(site)
     check(site)
     assert {web_2.machine.response_to(each.key) for each in site.laptops} == {"unverified"}
+    assert "run `qd deploy` for web-2" in site.run(ann, "nodes", web_2.machine.via).stderr
 
     for host in (web_2, web_3):
         admin_steps.deploy(site, ann, host).json()
