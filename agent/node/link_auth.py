@@ -47,6 +47,7 @@ INTRODUCED_WITHIN_S = 10.0
 UNKNOWN_NODES_MAX = 1_000
 REAUTHORIZE_EVERY_S = 0.5
 """Interval at which open links are authorized again, so that a revoked key loses its access."""
+RESPONSE_WAIT_S = 10.0
 
 
 class LinkAuth:
@@ -240,6 +241,9 @@ class LinkAuth:
             await asyncio.sleep(REAUTHORIZE_EVERY_S)
             refusal = self._reauthorize(link)
             if refusal is not None:
+                # An admin who revokes their own key must still get the response.
+                if request := self._access.requests.get(link):
+                    await asyncio.wait([request], timeout=RESPONSE_WAIT_S)
                 logger.debug("closing a link of the kind %s: %s", link.login.kind, refusal.code)
                 link.close_refused(refusal)
                 return

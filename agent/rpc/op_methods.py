@@ -5,6 +5,7 @@ Any login may submit an op. The target authorizes it by its signature, and not b
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import time
 
@@ -155,6 +156,8 @@ class OpMethods:
         target = await self._forwarder.resolve_target(link, request["target"])
         response: OpResponse
         if target is None:
+            if verb is not None and VERBS[verb].changes_access and (task := asyncio.current_task()):
+                self._access.requests[link] = task
             result = await self._processor.submit(
                 message, request["signature"], link.login, link.addr[0], request.get("content")
             )

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import Iterable
 from functools import partial
+from weakref import WeakKeyDictionary
 
 from msgspec.structs import replace
 
@@ -19,6 +21,7 @@ from agent.process.system.disk_threads import is_stalled, write_in_order
 from discovery.error_log import log_and_ignore
 from discovery.errors import LocalError, Refused
 from discovery.identity import id_text
+from discovery.links import Link
 from discovery.topic import Topic
 
 logger = logging.getLogger(__name__)
@@ -41,6 +44,8 @@ class NodeAccess:
         self.write_problem: str | None = None
         self.dispute: str | None = None
         """The reason why the node trusts nobody, if its peers contradict each other. See `catch_up`."""
+        self.requests = WeakKeyDictionary[Link, asyncio.Task[object]]()
+        """The task that serves each link's latest change of access."""
         self.changed: Topic[[]] = Topic()
 
     def is_member(self, node: int) -> bool:

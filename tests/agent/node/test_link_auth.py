@@ -59,6 +59,7 @@ class World:
         """Role of the key as the identity of another mesh."""
         meshes = SimpleNamespace(role_of=lambda *_: self.mesh_role)
         off_backbone = SimpleNamespace(connections=None)
+        self.requests: Any = SimpleNamespace(get=lambda link: None)
         self.logins = LinkAuth(
             me,
             swim=nobody,
@@ -69,7 +70,7 @@ class World:
             authority=Authority(Operators(self.home.operators_file), self._now),
             invitations=nobody,
             ssh_join=SshJoin(me, nobody, ring, nobody, nobody, Tasks("links")),
-            access=SimpleNamespace(require_undisputed=lambda: None),  # type: ignore[arg-type]
+            access=SimpleNamespace(require_undisputed=lambda: None, requests=self.requests),  # type: ignore[arg-type]
         )
 
     def _emit(self, kind: str, **fields: Any) -> None:
@@ -165,6 +166,19 @@ def test_link_of_another_mesh_ends_when_its_role_is_removed_or_lowered(
             assert await link.call(raw("echo"), 1) == 1
             world.mesh_role = role
             await asyncio.wait_for(link.wait_closed(), 1)
+
+    asyncio.run(run())
+
+
+def test_link_whose_own_request_ends_its_access_stays_until_the_response(world: World) -> None:
+    async def run() -> None:
+        world.roster(ADMIN)
+        async with logged_in(world) as (link, _):
+            request = asyncio.create_task(asyncio.sleep(3))
+            world.requests.get = lambda link: request
+            world.roster(OBSERVE)
+            await asyncio.wait_for(link.wait_closed(), 60)
+            assert request.done()
 
     asyncio.run(run())
 
