@@ -6,20 +6,16 @@ parallel-ssh (`apt install pssh openssh-server`) logs in once for each host, at 
 from __future__ import annotations
 
 import contextlib
-import getpass
-import os
 import shutil
-import socket
 import statistics
 import subprocess
 import sys
 import time
 from collections.abc import Iterator, Sequence
-from pathlib import Path
 
 from bench.figures import Figure
-from bench.fleet import BIN, Fleet, Hangar, end, environment
-from bench.serf import free_port
+from bench.fleet import BIN, Fleet, Hangar, environment
+from bench.sshd import running_sshd
 
 BAR_VERSION_MS = 70.0
 ABOVE_ASYNCSSH_MS = 50.0
@@ -65,30 +61,15 @@ def _times(fleet: Fleet, words: Sequence[str], runs: int) -> list[float]:
 @contextlib.contextmanager
 def _parallel_ssh(fleet: Fleet, hosts: int) -> Iterator[list[str]]:
     """Runs an sshd, and yields the command that runs `true` on that many hosts; none if something is missing."""
-    program, sshd = shutil.which("parallel-ssh"), shutil.which("sshd", path="/usr/sbin:/usr/bin")
-    if not program or not sshd or (os.geteuid() == 0 and not Path("/run/sshd").is_dir()):
-        yield []
-        return
-    folder, port = Path(str(fleet.home.root), f"ssh-{hosts}"), free_port()
-    folder.mkdir(exist_ok=True)
-    for key in ("host", "user"):
-        (folder / key).unlink(missing_ok=True)
-        subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", folder / key], check=True)
-    (folder / "config").write_text(
-        f"ListenAddress 127.0.0.1:{port}\nHostKey {folder}/host\nAuthorizedKeysFile {folder}/user.pub\nPidFile none\n"
-        "StrictModes no\nMaxStartups 100\nPasswordAuthentication no\nKbdInteractiveAuthentication no\n"
-        f"SetEnv HOME={folder}\n"  # the user's own files would slow the shell down
-    )
-    (folder / "known").write_text(f"[127.0.0.1]:{port} {(folder / 'host.pub').read_text()}")
-    server = subprocess.Popen([sshd, "-D", "-e", "-f", folder / "config"], stderr=subprocess.DEVNULL)
-    try:
-        fleet.wait(lambda: _accepts(port), "sshd to listen")
-        options = f"-F none -i {folder}/user -o UserKnownHostsFile={folder}/known"
-        yield [program, "-x", options, *["-H", f"{getpass.getuser()}@127.0.0.1:{port}"] * hosts, "true"]
-    finally:
-        end([server])
-
-
-def _accepts(port: int) -> bool:
-    with socket.socket() as probe:
-        return probe.connect_ex(("127.0.0.1", port)) == 0
+    program = shutil.which("parallel-ssh")
+    with running_sshd(fleet) as sshd:
+        if not program or not sshd:
+            yield []
+            return
+        yield [
+            program,
+            "-x",
+            " ".join(sshd.options),
+            *["-H", f"{sshd.destination}:{sshd.port}"] * hosts,
+            "true",
+        ]
