@@ -37,14 +37,15 @@ from agent.system.processes.program import Program
 from agent.system.runtime.event_log import wall_ms
 from discovery.error_log import log_and_ignore
 from discovery.errors import Refused
+from discovery.links.flow import WINDOW_MAX_BYTES
 
 logger = logging.getLogger(__name__)
 
 
 KEEPALIVE_S = 5.0
 """Time without output after which an empty piece is yielded. A broken connection is only noticed by sending."""
-SENT_FILES_RETAINED = 2
-"""Number of output files retained after sending, because a broken connection may lose the last chunks."""
+SENT_FILES_RETAINED = 2 * WINDOW_MAX_BYTES // monitor.FILE_BYTES + 2
+"""Number of output files retained after sending. A broken connection may lose a relay's window and the client's."""
 POLL_MIN_S = 0.002
 POLL_MAX_S = 0.05
 EXIT_POLL_FRACTION = 0.005

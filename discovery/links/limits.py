@@ -76,7 +76,7 @@ class Limits(msgspec.Struct, frozen=True):
     max_calls: int = 256
     """Maximum number of parallel calls and streams of the peer on one link."""
     stream_window_bytes: int = 2**18
-    """Maximum number of bytes that a stream may send ahead of its consumer."""
+    """Bytes that a new stream may send ahead of its consumer. Both ends must have the same value."""
     max_unsent_bytes: int = 16 * 2**20
     """Maximum number of unsent bytes for a side that doesn't read; beyond that, the link is closed."""
 

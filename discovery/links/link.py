@@ -1,7 +1,7 @@
 """One link: calls, streams and tunnels in both directions over one SSH channel.
 
 A received call is completed even if its caller is gone, so that no operation stops half-way; its response is dropped. A
-stream ends with its consumer. It sends at most `stream_window_bytes` ahead of the consumer, so a slow consumer delays
+stream ends with its consumer. It sends at most one `Window` ahead of the consumer, so a slow consumer delays
 only its own stream and costs little memory. A side that doesn't read at all is disconnected at `max_unsent_bytes`.
 Tunnels have a module of their own.
 """
@@ -19,7 +19,7 @@ from typing import Any, Protocol
 from discovery.error_log import log_and_continue, log_and_ignore, log_error
 from discovery.errors import LinkClosed, LocalError, Refused, Unreachable
 from discovery.links.call_log import log_call
-from discovery.links.flow import Inbound, Outbound, StreamEnded
+from discovery.links.flow import Inbound, Outbound, RoundTrip, StreamEnded, Window
 from discovery.links.frames import (
     ITEM_COST_BYTES,
     LENGTH_BYTES,
@@ -97,6 +97,7 @@ class Link:
         self._wire = wire
         self._limits = limits
         self._splitter = FrameSplitter(limits.max_frame_bytes)
+        self._round_trip = RoundTrip()
         self._ids = itertools.count(1)
         self._pending_calls: dict[int, asyncio.Future[object]] = {}
         self._inbound: dict[int, Inbound] = {}
@@ -174,7 +175,9 @@ class Link:
                     self._pending_calls[call_id] = response
                     self._write(frame)
                     is_sent = True
+                    sent_at = time.monotonic()
                     result = await response
+                    self._round_trip.observe(sent_at)
         except TimeoutError as error:
             raise Unreachable(
                 f"{self._peer_text()} did not respond to {name!r} within {timeout_s:g} s",
@@ -195,18 +198,21 @@ class Link:
         name = method.name
         frame = self._encode(Kind.STREAM, call_id, name, to_wire(request))
         await self._wait_writable()
-        inbound = self._inbound[call_id] = Inbound(self._limits.stream_window_bytes)
+        inbound = self._inbound[call_id] = Inbound(self._new_window())
         self._write(frame)
+        sent_at = time.monotonic()
         try:
             with log_call("stream", name, self.addr):
                 while True:
                     item, credit = await inbound.next()
+                    self._round_trip.observe(sent_at)
                     if credit:
                         self._write(encode(Kind.CREDIT, call_id, body=credit))
                     yield method.decode_response(item)
         except StreamEnded:
             return
         finally:
+            inbound.window.close()
             if self._inbound.pop(call_id, None) and not inbound.ended:
                 self._write(encode(Kind.CANCEL, call_id))
 
@@ -228,9 +234,7 @@ class Link:
         call_id = next(self._ids)
         name = method.name
         frame = self._encode(Kind.TUNNEL, call_id, name, to_wire(request))
-        tunnel = Tunnel(
-            call_id, self._send, self._wait_writable, served=False, window=self._limits.stream_window_bytes
-        )
+        tunnel = Tunnel(call_id, self._send, self._wait_writable, served=False, window=self._new_window())
         response: asyncio.Future[object] = asyncio.get_running_loop().create_future()
         is_open = False
         try:
@@ -415,8 +419,7 @@ class Link:
             return self._refuse(frame, Refused("wrong_kind", f"{frame.method!r} is {kind}"))
         self._serving.add(frame.id)
         if isinstance(handler, TunnelHandler):
-            window = self._limits.stream_window_bytes
-            tunnel = Tunnel(frame.id, self._send, self._wait_writable, served=True, window=window)
+            tunnel = Tunnel(frame.id, self._send, self._wait_writable, served=True, window=self._new_window())
             task = self._tunnel_tasks[frame.id] = asyncio.create_task(
                 self._serve_tunnel(frame, handler, tunnel)
             )
@@ -513,6 +516,9 @@ class Link:
         log_error(logger, activity, error)
 
     # --- bytes
+
+    def _new_window(self) -> Window:
+        return Window(self._limits.stream_window_bytes, self._round_trip)
 
     def _encode(self, kind: Kind, call_id: int, method: str, body: object) -> bytearray:
         try:

@@ -38,6 +38,7 @@ from discovery.links.ssh_channel import (
     ALGORITHMS,
     CHANNEL,
     SERVED_KEX,
+    STOCK_CHANNEL,
     SUBSYSTEM,
     Channel,
     ServerSession,
@@ -524,7 +525,7 @@ class _LoginConnection(asyncssh.SSHServerConnection):
         running = [session for session in self.listener.stock_sessions.get(self, ()) if not session.ended]
         if self.listener.receive is None or len(running) >= SESSIONS_MAX:
             return False
-        chan = self.create_server_channel(**CHANNEL)
+        chan = self.create_server_channel(**STOCK_CHANNEL)
         session = StockSession(self, chan, login, self.listener.receive)
         self.listener.stock_sessions[self] = [*running, session]
         self.listener.counters["visits"] += 1

@@ -17,6 +17,7 @@ import asyncssh.agent
 from asyncssh.kex import get_kex_algs
 
 from discovery.identity import Identity
+from discovery.links.flow import WINDOW_MAX_BYTES
 from discovery.links.link import Link
 from discovery.links.tcp_options import TcpTimeout, is_tcp
 from discovery.tcp_info import last_received
@@ -50,7 +51,10 @@ SERVED_KEX = [*ALGORITHMS["kex_algs"], *([POST_QUANTUM] if POST_QUANTUM.encode()
 Without a post-quantum one, `ssh` of OpenSSH 10.1 and newer prints three lines of warning at each login.
 """
 
-CHANNEL: dict[str, Any] = {"encoding": None, "window": 2**20, "max_pktsize": 2**16}
+CHANNEL: dict[str, Any] = {"encoding": None, "window": 2 * WINDOW_MAX_BYTES, "max_pktsize": 2**18}
+"""A link's channel. asyncssh renews its window when half is used. The window costs no memory, as a link always reads."""
+STOCK_CHANNEL: dict[str, Any] = {"encoding": None, "window": 2**20, "max_pktsize": 2**16}
+"""The channel of an ordinary `ssh` client, whose unread input is buffered up to the window."""
 
 RSA_ALGORITHM = b"rsa-sha2-512"
 

@@ -16,6 +16,7 @@ from typing import Protocol
 
 from discovery.error_log import log_gathered_errors
 from discovery.errors import LocalError, QuarterdeckError, Unreachable
+from discovery.links.flow import Window
 from discovery.links.frames import BadFrame, Kind, decode_error, encode_error
 
 logger = logging.getLogger(__name__)
@@ -46,7 +47,7 @@ class Tunnel:
     """One end of a tunnel. At most one task reads, and at most one writes, at a time."""
 
     def __init__(
-        self, call: int, send: Send, ready: Callable[[], Awaitable[None]], *, served: bool, window: int
+        self, call: int, send: Send, ready: Callable[[], Awaitable[None]], *, served: bool, window: Window
     ) -> None:
         self.served = served
         """True if the peer opened this tunnel."""
@@ -61,8 +62,6 @@ class Tunnel:
         self._grant_kind = Kind.GRANT_BACK if served else Kind.GRANT
         self._shut_kind = Kind.SHUT_BACK if served else Kind.SHUT
         self._unread = bytearray()
-        self._outstanding_bytes = 0
-        """Received bytes for which no new credit has been granted yet. This never exceeds the window."""
         self._credit = 0
         self._closed = self._shut_sent = self._discard = False
         self._error: QuarterdeckError | None = None
@@ -105,10 +104,8 @@ class Tunnel:
             await self._arrival.wait()
         data = bytes(self._unread)
         self._unread.clear()
-        if not self._closed and self._outstanding_bytes >= self._window // 2:
-            granted = self._outstanding_bytes
-            self._outstanding_bytes = 0
-            self._send(self._grant_kind, self._id, granted)
+        if not self._closed and (credit := self._window.consume(len(data))):
+            self._send(self._grant_kind, self._id, credit)
         return data
 
     async def write(self, data: bytes) -> None:
@@ -141,11 +138,12 @@ class Tunnel:
 
     def grant_window(self) -> None:
         """Grants the peer its initial flow-control credit."""
-        self._send(self._grant_kind, self._id, self._window)
+        self._send(self._grant_kind, self._id, self._window.size)
 
     def shut(self, error: dict[str, str | bool] | None) -> None:
         """Closes the tunnel, and sends the SHUT frame with the optional error unless that frame was already sent."""
         self._closed = True
+        self._window.close()
         if not self._shut_sent:
             self._shut_sent = True
             self._send(self._shut_kind, self._id, error)
@@ -161,8 +159,8 @@ class Tunnel:
             raise BadFrame("bad_frame", "data of a tunnel that are not bytes")
         if not (self.accepted or self._shut_sent):
             raise BadFrame("bad_frame", "data for a tunnel that is not open yet")
-        self._outstanding_bytes += len(data)
-        if self._outstanding_bytes > self._window:
+        self._window.outstanding_bytes += len(data)
+        if self._window.outstanding_bytes > self._window.size:
             raise BadFrame("overrun", "a tunnel sent beyond its window")
         if not self._discard:
             self._unread += data

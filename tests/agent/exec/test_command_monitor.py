@@ -33,6 +33,7 @@ def output(tmp_path, monkeypatch):
     """An output with one frame in each file, and room for four files."""
     monkeypatch.setattr(monitor, "FILE_BYTES", 1)
     monkeypatch.setattr(monitor, "FILES_MAX", 4)
+    monkeypatch.setattr("agent.exec.remote_command.SENT_FILES_RETAINED", 2)
     made = monitor.Output(str(tmp_path))
     yield made
     os.close(made._file)

@@ -118,7 +118,7 @@ def test_command_waits_for_a_slow_reader_and_its_output_is_complete(tmp_path: Pa
         async for piece in pieces:
             size += len(piece.data)
         await writes_done()
-        assert size == 30_000_005 and _size(tmp_path) < 8 * 2**20
+        assert size == 30_000_005 and _size(tmp_path) < 13 * 2**20
 
     run_async(story)
 

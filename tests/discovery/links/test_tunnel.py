@@ -16,6 +16,7 @@ from hypothesis import strategies as st
 
 from discovery.errors import Refused, RemoteError, Unreachable
 from discovery.links import IdleTimeout, Limits, Link, SocketStream, Tunnel, TunnelHandler, splice
+from discovery.links.flow import RoundTrip, Window
 from discovery.links.frames import BadFrame, Kind, encode
 from tests.discovery.links.loopback_links import METHODS, SERVER, dial_as_client, linked, listening
 from tests.discovery.links.test_limits import raw_channel
@@ -52,9 +53,10 @@ class HeldWire:
 
     def __init__(self, window: int) -> None:
         self.queues: tuple[deque[Any], deque[Any]] = (deque(), deque())
+        self.windows = [Window(window, RoundTrip()) for _ in range(2)]
         self.ends = (
-            Tunnel(1, lambda *f: self.queues[0].append(f), self.ready, served=False, window=window),
-            Tunnel(1, lambda *f: self.queues[1].append(f), self.ready, served=True, window=window),
+            Tunnel(1, lambda *f: self.queues[0].append(f), self.ready, served=False, window=self.windows[0]),
+            Tunnel(1, lambda *f: self.queues[1].append(f), self.ready, served=True, window=self.windows[1]),
         )
 
     async def ready(self) -> None: ...
@@ -114,7 +116,7 @@ def test_tunnel_with_any_chunks_and_delays_carries_both_ways_within_the_window(
                 sum(len(f[2]) for f in q if f[0] in (Kind.DATA, Kind.DATA_BACK)) for q in wire.queues
             ]
             for side in (0, 1):
-                assert in_flight[1 - side] + wire.ends[side].unread <= window
+                assert in_flight[1 - side] + wire.ends[side].unread <= wire.windows[side].size
             await asyncio.sleep(0)
         wire.ends[rng.randrange(2)].close()
         while wire.deliver(0) or wire.deliver(1):
@@ -144,7 +146,7 @@ def test_tunnel_closed_by_both_at_once_is_ended_by_one_word_of_each() -> None:
 
 def test_data_beyond_the_window_is_a_bad_frame_though_it_was_discarded() -> None:
     async def run() -> None:
-        end = Tunnel(1, lambda *f: None, HeldWire(1).ready, served=True, window=10)
+        end = Tunnel(1, lambda *f: None, HeldWire(1).ready, served=True, window=Window(10, RoundTrip()))
         end.accept()
         end.close()
         end.data_received(b"x" * 10)
@@ -586,8 +588,10 @@ def test_splice_with_steady_data_outlasts_its_idle_time_and_reports_a_lost_link(
 def test_tunnel_that_fails_gives_the_other_end_its_data_and_then_the_reason() -> None:
     async def run() -> None:
         send = Mock()
-        Tunnel(1, send, AsyncMock(), served=False, window=10).fail(Refused("revoked", "no more"))
-        other = Tunnel(1, Mock(), AsyncMock(), served=True, window=10)
+        Tunnel(1, send, AsyncMock(), served=False, window=Window(10, RoundTrip())).fail(
+            Refused("revoked", "no more")
+        )
+        other = Tunnel(1, Mock(), AsyncMock(), served=True, window=Window(10, RoundTrip()))
         other.accept()
         other.data_received(b"last")
         other.shut_received(send.call_args.args[2])
