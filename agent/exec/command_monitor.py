@@ -44,7 +44,7 @@ LOST = "lost"
 """Kind of a frame that holds the number of bytes that couldn't be written, such as on a full disk."""
 KINDS = (STDOUT, STDERR, LOST)
 FRAME_HEAD_BYTES = 5
-PIECE_BYTES = 32 * 2**10
+PIECE_BYTES = 128 * 2**10
 FILE_BYTES = 2**20
 FILES_MAX = 16
 """Maximum number of output files per command."""
@@ -154,6 +154,10 @@ class Command:
         write_fds = []
         for kind in (STDOUT, STDERR):
             read, write = os.pipe()
+            try:
+                fcntl.fcntl(read, fcntl.F_SETPIPE_SZ, 2 * PIECE_BYTES)
+            except (OSError, AttributeError):  # the user's pipes are at their limit, or this isn't Linux
+                pass
             self.pipes[read] = kind
             write_fds.append(write)
         self.pid = spawn(argv, stdout=write_fds[0], stderr=write_fds[1])

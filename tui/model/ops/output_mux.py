@@ -24,11 +24,17 @@ NAMES_MAX = 12
 ESCAPE_SEQUENCE = re.compile(r"\x1b(?:\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b]*(?:\x07|\x1b\\)|[@-Z\\^_])")
 """Sequences that a terminal would execute."""
 _CELL = re.compile(r"[^\n\t]+")
+_PLAIN_ASCII = b"\n\t" + bytes(range(ord(" "), ord("~") + 1))
 
 
 def clean_lines(text: str) -> str:
     """Removes escape sequences and control characters from a command's output, but keeps newlines and tabs."""
-    text = ESCAPE_SEQUENCE.sub("", text).replace("\r\n", "\n").replace("\r", "\n")
+    if "\x1b" in text or "\r" in text:
+        text = ESCAPE_SEQUENCE.sub("", text).replace("\r\n", "\n").replace("\r", "\n")
+    # Most output needs no cleaning, and this test is ten times as fast as a look at each line.
+    unusual = text.encode(errors="surrogatepass").translate(None, _PLAIN_ASCII)
+    if unusual.decode(errors="surrogatepass").isprintable():
+        return text
     return _CELL.sub(lambda match: clean(match[0]), text)
 
 
