@@ -13,7 +13,7 @@ import os
 import pwd
 import stat
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -180,9 +180,12 @@ def _require_private(place: Place) -> None:
         raise refusal("forbidden", place.requested, reason)
 
 
-def is_open_to_all(path: Path) -> bool:
-    is_readable = bool(path.lstat().st_mode & stat.S_IROTH)
-    return is_readable and all(folder.stat().st_mode & stat.S_IXOTH for folder in path.parents)
+def all_may_enter(folder: Path) -> bool:
+    return all(each.stat().st_mode & stat.S_IXOTH for each in (folder, *folder.parents))
+
+
+def is_open_to_all(path: Path, may_enter: Callable[[Path], bool] = all_may_enter) -> bool:
+    return bool(path.lstat().st_mode & stat.S_IROTH) and may_enter(path.parent)
 
 
 def _require_writable(places: Sequence[Place]) -> None:

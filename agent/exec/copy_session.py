@@ -12,6 +12,8 @@ from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
+import msgspec
+
 from agent.exec.copy_plan import CopyPlan, compare, plan_copy
 from agent.exec.file_write import FileWrite
 from agent.exec.manifest import decode_manifest
@@ -37,6 +39,7 @@ T = TypeVar("T")
 PROGRESS_INTERVAL_S = 0.2
 STALL_TIMEOUT_S = 15.0
 BATCH_BYTES = 2**20
+REPORT_BYTES = 2**16
 WRITE_TIMEOUT_S = 60.0
 """Base timeout for each step on the disk. Large copies get more time, because one step flushes all files."""
 MIN_WRITE_BYTES_PER_S = 2**20
@@ -72,13 +75,22 @@ class CopySession:
                 await asyncio.wait([task], timeout=PROGRESS_INTERVAL_S)
                 yield {"done": self._received}
                 while self._unsent:
-                    yield {"file": self._unsent.popleft()}
+                    yield {"files": self._take_unsent()}
             if task.cancelled():
                 raise Unreachable("its agent is stopping")
             yield task.result()
         finally:
             if self._needs_client:
                 task.cancel()
+
+    def _take_unsent(self) -> list[CopiedFile]:
+        """Removes and returns as many of the unreported files as fill one message."""
+        files = []
+        size = 0
+        while self._unsent and size < REPORT_BYTES:
+            files.append(self._unsent.popleft())
+            size += len(msgspec.msgpack.encode(files[-1]))
+        return files
 
     async def serve(self, operation: ExecOperation) -> ExecItem:
         args = operation.op.args
@@ -114,7 +126,8 @@ class CopySession:
 
     async def _read(self, offset: int, length: int) -> AsyncGenerator[bytes, None]:
         """Downloads a byte range of the copied data from the client, and yields it in one or more batches."""
-        batch = bytearray()
+        batch: list[bytes] = []
+        size = 0
         pieces = self.link.stream(OFFER, BlobRequest(hash=self._args.hash, offset=offset, length=length))
         async with contextlib.aclosing(pieces):
             while length > 0:
@@ -125,12 +138,14 @@ class CopySession:
                     raise Unreachable(f"qd sent nothing for {STALL_TIMEOUT_S:g} s") from None
                 if not isinstance(piece, bytes):
                     raise RemoteError("qd did not send all files")
-                batch += piece
+                batch.append(piece)
+                size += len(piece)
                 length -= len(piece)
-                if len(batch) >= BATCH_BYTES:
-                    yield bytes(batch)
+                if size >= BATCH_BYTES:
+                    yield b"".join(batch)
                     batch.clear()
-        yield bytes(batch)
+                    size = 0
+        yield b"".join(batch)
 
     async def _install(self, operation: ExecOperation, plan: CopyPlan, files: FileWrite) -> ExecItem:
         """Moves the files into place, and runs `--then`.

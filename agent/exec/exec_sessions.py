@@ -339,7 +339,7 @@ class ExecSessions:
     async def copy(self, link: Link, request: SignedRequest) -> AsyncGenerator[ExecItem, None]:
         """Writes or compares the files that the client offers, or forwards the request to the target.
 
-        The response has a `begun` item, progress items with the byte count in `done`, an item for each `file`, and
+        The response has a `begun` item, progress items with the byte count in `done`, items with the `files`, and
         finally the result.
         """
         target = await self._forwarder.resolve_target(link, request["target"])

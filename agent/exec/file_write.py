@@ -17,10 +17,18 @@ import stat
 import threading
 from collections.abc import Iterator
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 
 from agent.exec.change_store import FSYNC_FILES_MAX, delete_parts
-from agent.exec.copy_plan import CopyPlan, Place, is_open_to_all, os_errors_as_refusals, refusal
+from agent.exec.copy_plan import (
+    CopyPlan,
+    Place,
+    all_may_enter,
+    is_open_to_all,
+    os_errors_as_refusals,
+    refusal,
+)
 from agent.exec.shared_files import overwrite
 from agent.protocol.api.commands import CopiedFile
 from agent.system.files.file_access import access_of, open_folder, read_access
@@ -119,6 +127,7 @@ class FileWrite:
 
         The folder `backups` must exist if a file is overwritten in place, because it has a hard link or a bind mount.
         """
+        may_enter = cache(all_may_enter)
         with self._lock:
             for place in self._plan.places:
                 with os_errors_as_refusals(place.requested):
@@ -131,7 +140,7 @@ class FileWrite:
                         self._create_folder(place)
                     file = place.describe()
                     self.installed.append(file)
-                    file["open_to_all"] = is_open_to_all(place.path)
+                    file["open_to_all"] = is_open_to_all(place.path, may_enter)
             with os_errors_as_refusals(self._plan.root):
                 for folder in {place.path.parent for place in self._plan.places if place.needs_write}:
                     sync_folder(folder)

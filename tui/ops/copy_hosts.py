@@ -77,8 +77,8 @@ class Copier:
             if "done" in item:
                 self.on_progress(item["done"] - host.received)
                 host.received = item["done"]
-            elif "file" in item:
-                host.files[item["file"].get("name", "")] = item["file"]
+            for file in item.get("files", ()):
+                host.files[file.get("name", "")] = file
 
         fields = {
             **self.fields,

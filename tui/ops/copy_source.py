@@ -25,7 +25,7 @@ NEW_MODE_MASK = 0o755
 others can write to."""
 PRIVATE_KEY = b"PRIVATE KEY"
 BATCH_BYTES = 2**20
-PIECE_BYTES = 2**16
+PIECE_BYTES = 2**17
 
 
 class LocalFile(NamedTuple):
@@ -92,14 +92,17 @@ class CopySource:
 
     def _content(self) -> Iterator[bytes]:
         """Yields the content of all files, in batches of about BATCH_BYTES. Does blocking I/O."""
-        batch = bytearray()
+        batch: list[bytes] = []
+        size = 0
         for path, entry in self.files.values():
             for offset in range(0, entry.size, BATCH_BYTES):
-                batch += _read(path, offset, min(BATCH_BYTES, entry.size - offset))
-                if len(batch) >= BATCH_BYTES:
-                    yield bytes(batch)
+                batch.append(_read(path, offset, min(BATCH_BYTES, entry.size - offset)))
+                size += len(batch[-1])
+                if size >= BATCH_BYTES:
+                    yield b"".join(batch)
                     batch.clear()
-        yield bytes(batch)
+                    size = 0
+        yield b"".join(batch)
 
 
 def _read(path: Path, offset: int, length: int) -> bytes:

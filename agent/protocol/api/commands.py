@@ -43,6 +43,8 @@ class ExecItem(TypedDict, total=False):
     """The output position after this item, from which the stream can be resumed."""
     done: int
     """Bytes of a copy that have arrived."""
+    files: list[CopiedFile]
+    """Further entries that a copy has written or compared."""
     result: str | None
     """The op's result. This key and the following ones appear only in the last item."""
     reason: str | None
@@ -50,7 +52,6 @@ class ExecItem(TypedDict, total=False):
     took_ms: int | float
     status: int | None
     confirmed: list[str]
-    file: CopiedFile
     output: str
     """The end of the output of a copy's `--then` command."""
     rolled_back: bool

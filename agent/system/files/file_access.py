@@ -146,10 +146,10 @@ def open_folder(folder: Path) -> Iterator[Path]:
     """
     fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        opened = Path(f"/proc/self/fd/{fd}")
-        if opened.readlink() != folder:
+        opened = f"/proc/self/fd/{fd}"
+        if os.readlink(opened) != str(folder):  # noqa: PTH115 - much faster, and called for each file of a copy
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), str(folder))
-        yield opened
+        yield Path(opened)
     finally:
         os.close(fd)
 
