@@ -22,17 +22,16 @@ LOGGED_AT = "_SOURCE_MONOTONIC_TIMESTAMP"
 
 
 class _Entry(msgspec.Struct):
-    """A kernel message, as `journalctl --output=json` prints it."""
+    """The journal fields of a kernel message."""
 
     cursor: str = msgspec.field(name="__CURSOR")
     priority: str = msgspec.field(name="PRIORITY")
     logged_us: str = msgspec.field(name=LOGGED_AT)
-    message: str | list[int] = msgspec.field(name="MESSAGE")
+    message: str = msgspec.field(name="MESSAGE")
 
     def as_record(self) -> bytes:
         """Returns the message in the format of /dev/kmsg, with its timestamp in place of the sequence number."""
-        text = self.message.encode() if isinstance(self.message, str) else bytes(self.message)
-        return f"{self.priority},{self.logged_us},{self.logged_us};".encode() + text
+        return f"{self.priority},{self.logged_us},{self.logged_us};{self.message}".encode()
 
 
 class KernelJournal:
@@ -74,6 +73,6 @@ class KernelJournal:
         )
         output = read_entries(("PRIORITY", LOGGED_AT), ("--dmesg", *start, *options))
         async with contextlib.aclosing(output):
-            async for raw in output:
-                with log_and_ignore(logger, "parsing a kernel message", ValueError, msgspec.DecodeError):
-                    yield msgspec.json.decode(raw or b"", type=_Entry)
+            async for fields in output:
+                with log_and_ignore(logger, "parsing a kernel message", msgspec.ValidationError):
+                    yield msgspec.convert(fields, _Entry)

@@ -29,6 +29,8 @@ LINE_MAX_CHARS = 1 << 16
 GROUP_LINES = 500
 GROUP_CHARS = 100_000
 """Number of characters at which a batch of lines is sent, because a message may not exceed 1 MiB."""
+GROUP_PAUSE_S = 0.005
+"""Pause after a batch that isn't full. Without it, a program such as journalctl causes a message for every few lines."""
 YIELD_EVERY = 200
 """Number of lines to process before yielding to the event loop."""
 
@@ -274,3 +276,5 @@ async def messages(
                     chars = 0
             if group:
                 yield {"lines": group}
+            if len(batch) < GROUP_LINES:
+                await asyncio.sleep(GROUP_PAUSE_S)

@@ -24,6 +24,7 @@ from agent.protocol.lists import LISTS
 from agent.system.runtime.tasks import cause_text
 from agent.text.masking import Source, remember_secret
 from tests.agent.host.services.fake_engine import FakeEngine, container_engine
+from tests.agent.host.services.systemd.exported import exported
 from tests.fleet.alert_receiver import AlertReceiver
 from tests.fleet.harness import ROOT, Fleet, closed_port
 from tests.fleet.stand_in_apt import StandInApt
@@ -309,10 +310,11 @@ def test_only_the_masker_marks_text_as_masked() -> None:
 def write_programs(folder: Path) -> dict[str, str]:
     """Writes the programs that print the secret. Returns the environment in which an agent finds the stand-ins."""
     apt = StandInApt(folder / "bin")
-    journal_entry = json.dumps({"MESSAGE": f"UNIT_LOG {SECRET}"})
+    journal_entry = folder / "journal-entry"
+    journal_entry.write_bytes(exported({"MESSAGE": f"UNIT_LOG {SECRET}".encode()}))
     scripts = {
         "leak": "\n".join(f'echo "$1 {line}"' for line in SECRET.splitlines()),
-        "bin/journalctl": f"printf '%s\\n' '{journal_entry}'",
+        "bin/journalctl": f"cat {journal_entry}",
     }
     for name, script in scripts.items():
         (folder / name).write_text(f"#!/bin/sh\n{script}\n")

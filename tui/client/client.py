@@ -414,6 +414,15 @@ class Client:
     async def log(self, node: str, daemon: str, query: LogFilter) -> AsyncGenerator[SentLine, None]:
         """Yields the log lines of a daemon, unit or container that match `query` (see `LogQuery.params`), oldest
         first."""
+        async with contextlib.aclosing(self.log_batches(node, daemon, query)) as batches:
+            async for batch in batches:
+                for line in batch:
+                    yield line
+
+    async def log_batches(
+        self, node: str, daemon: str, query: LogFilter
+    ) -> AsyncGenerator[list[SentLine], None]:
+        """Like `log`, but yields the lines that arrive together as one list."""
         from agent.protocol.api.logs import (
             DAEMON_LOG,
             NO_GUEST_LOG,
@@ -432,8 +441,7 @@ class Client:
             try:
                 request = DaemonLogRequest(node=node, **query, daemon=daemon)
                 async for message in self.stream(DAEMON_LOG, request):
-                    for line in _lines(message):
-                        yield line
+                    yield _lines(message)
                 return
             except Refused as error:
                 if error.code != "unknown":
@@ -442,8 +450,7 @@ class Client:
                 unknown_daemon = error
         try:
             async for message in self.stream(SERVICE_LOG, ServiceLogRequest(node=node, **query, name=daemon)):
-                for line in _lines(message):
-                    yield line
+                yield _lines(message)
         except Refused as error:
             if unknown_daemon is not None and error.code == "login":
                 # This login may read only the logs of daemons, so the first error is the relevant one.

@@ -35,7 +35,8 @@ from agent.host.kernel_log import parse_record
 from agent.host.services.containers.container_logs import parse_log_line
 from agent.host.services.containers.container_state import container_state, end_event, parse_time_ms
 from agent.host.services.process_table import command_of, read_process, user_of
-from agent.host.services.systemd.journalctl import parse_entry
+from agent.host.services.systemd.journal_export import ExportParser
+from agent.host.services.systemd.journalctl import JournalLine, parse_entry
 from agent.host.timers.crontabs import read_crontabs
 from agent.host.timers.timer_list import CronRequest
 from agent.programs.supervisor import notify_socket
@@ -47,6 +48,7 @@ from agent.system.platform.os_info import host_facts, system_name
 from agent.system.processes.process_id import name_of
 from agent.system.runtime.event_log import wall_ms
 from agent.text.host_json import host_json
+from tests.agent.host.services.systemd.exported import exported
 from tests.agent.odd_values import assert_sendable, odd_bytes, odd_lines, odd_names, odd_seconds, odd_times
 
 odd_dates = st.sampled_from(["0000-00-00", "0001-01-01", "1969-12-31", "2026-02-30", "9999-12-31"])
@@ -158,14 +160,16 @@ def test_package_lists_can_be_stored(name: bytes, at: bytes) -> None:
     assert_sendable([rpm, apk, found])
 
 
+def journal_lines(**fields: bytes) -> list[JournalLine]:
+    (entry,) = ExportParser().feed(exported(fields))
+    assert entry is not None
+    return parse_entry(entry)
+
+
 @given(odd_bytes, odd_times)
 def test_lines_of_logs_are_safe_to_send_and_show(text: bytes, at: bytes) -> None:
-    entry = {"MESSAGE": list(text), "SYSLOG_IDENTIFIER": list(text), "__REALTIME_TIMESTAMP": at.decode()}
-    journal = parse_entry(json.dumps(entry).encode())
+    journal = journal_lines(MESSAGE=text, SYSLOG_IDENTIFIER=text, __CURSOR=text, __REALTIME_TIMESTAMP=at)
     assert journal[0].by == shown_as(text)
-    journal += parse_entry(
-        b'{"MESSAGE": "%b", "__CURSOR": "\\udce9", "__REALTIME_TIMESTAMP": %b}' % (text, at)
-    )
     assert all(line.at_ms is None or 0 <= line.at_ms <= LATEST_MS for line in journal)
     of_container = parse_log_line(at + b" " + text)
     lines = [*(line.line for line in journal), of_container["line"], decode_line(None, text).line]
@@ -177,7 +181,7 @@ def test_latin1_in_any_log_is_shown_as_its_byte() -> None:
     kernel = parse_record(b"3,1,0,-;caf\xe9", 0)
     assert kernel is not None
     shown = [kernel.text, decode_line(None, b"caf\xe9").line, parse_log_line(b"caf\xe9")["line"]]
-    shown += [parse_entry(b'{"MESSAGE": [99, 97, 102, 233]}')[0].line]
+    shown += [journal_lines(MESSAGE=b"caf\xe9")[0].line]
     shown += [notify_socket.parse(b"STATUS=caf\xe9")[0].status]
     assert shown == ["caf\\xe9"] * 5
 

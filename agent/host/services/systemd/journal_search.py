@@ -9,7 +9,6 @@ from collections.abc import AsyncGenerator
 
 from agent.host.services.systemd.journalctl import JournalLine, parse_entry, read_entries
 from agent.system.processes.machine import machine
-from agent.text.host_json import host_json
 from discovery.error_log import log_and_ignore
 from discovery.errors import Refused
 
@@ -32,22 +31,15 @@ async def search_journal(text: str, since_ms: int | None) -> AsyncGenerator[tupl
         options.append(f"--since=@{since_ms // 1000}")
     with log_and_ignore(logger, "searching the journal", OSError, Refused):
         async with contextlib.aclosing(read_entries(("CONTAINER_NAME", *UNIT_FIELDS), options)) as entries:
-            async for raw in entries:
-                if raw is None:  # an oversized entry
-                    continue
-                unit = _service_of(raw)
-                if unit is not None:
-                    for line in reversed(parse_entry(raw)):
+            async for entry in entries:
+                if entry is not None and (unit := _service_of(entry)):
+                    for line in reversed(parse_entry(entry)):
                         yield unit, line
 
 
-def _service_of(raw: bytes) -> str | None:
+def _service_of(entry: dict[str, str]) -> str | None:
     """Returns the name of the service that wrote a line, or that the line is about."""
-    try:
-        entry = host_json(raw)
-    except ValueError:
+    if "CONTAINER_NAME" in entry:
         return None
-    if not isinstance(entry, dict) or "CONTAINER_NAME" in entry:
-        return None
-    names = (entry.get(field) for field in UNIT_FIELDS)
-    return next((name for name in names if isinstance(name, str) and name.endswith(".service")), None)
+    names = (entry.get(field, "") for field in UNIT_FIELDS)
+    return next((name for name in names if name.endswith(".service")), None)

@@ -23,7 +23,6 @@ from agent.system.files.path_calls import call_on_path
 from agent.system.platform.privileges import agent_user, group_grant
 from agent.system.processes.run_program import open_output
 from agent.text.cause_line import LAST_MS, LINES_READ, cause_line, looks_like_error
-from agent.text.host_json import host_json
 from agent.text.masking import Masked, Source, mask
 from discovery.bounded_dict import BoundedDict
 from discovery.error_log import log_and_ignore
@@ -34,7 +33,7 @@ logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-ENTRY_MAX_BYTES = 1 << 20
+READ_BYTES = 1 << 16
 JOURNAL_FOLDERS = (Path("/var/log/journal"), Path("/run/log/journal"))
 TOO_LONG = "… a message of more than 1 MiB is omitted; journalctl on the host shows it"
 NO_JOURNAL = (
@@ -192,21 +191,15 @@ def _lines_in_range(lines: list[JournalLine], query: LogQuery) -> list[JournalLi
 async def _read_messages(name: str, options: list[str]) -> AsyncGenerator[list[JournalLine], None]:
     """Yields the lines of each message that journalctl prints."""
     has_lines = False
-    in_long_entry = False
     position: Position = 0
     try:
         async with contextlib.aclosing(read_entries(("SYSLOG_IDENTIFIER",), options)) as entries:
-            async for raw in entries:
-                if raw is None:  # a chunk of an oversized entry, which gets a single placeholder
-                    if not in_long_entry:
-                        yield [JournalLine(None, log_text(TOO_LONG), None, next_position(position))]
+            async for entry in entries:
+                if entry is None:
                     has_lines = True
-                    in_long_entry = True
-                    continue
-                lines = parse_entry(raw)
-                if lines:
+                    yield [JournalLine(None, log_text(TOO_LONG), None, next_position(position))]
+                elif lines := parse_entry(entry):
                     has_lines = True
-                    in_long_entry = False
                     position = lines[-1].number
                     yield lines
         if not has_lines and not await call_on_path(JOURNAL_FOLDERS[0], lambda: _journal_files("*")):
@@ -217,26 +210,26 @@ async def _read_messages(name: str, options: list[str]) -> AsyncGenerator[list[J
         raise Refused(error.code, f"{name}: {error}") from error
 
 
-async def read_entries(fields: Iterable[str], options: Iterable[str]) -> AsyncGenerator[bytes | None, None]:
-    """Runs journalctl, and yields each entry as a line of JSON with the fields MESSAGE and `fields`.
+async def read_entries(
+    fields: Iterable[str], options: Iterable[str]
+) -> AsyncGenerator[dict[str, str] | None, None]:
+    """Runs journalctl, and yields each entry with its cursor, its times, MESSAGE and `fields`; None if it is too long.
 
-    An entry over ENTRY_MAX_BYTES is discarded, and None is yielded one or more times in its place. Raises OSError if
-    journalctl can't be run, and Refused if it prints only an error.
+    Raises OSError if journalctl can't be run, and Refused if it prints only an error.
     """
-    argv = ["journalctl", "--output=json", "--no-pager", "--quiet", *options]
-    # without --all, fields over 4 KiB are null
-    argv += ["--all", f"--output-fields=MESSAGE,{','.join(fields)}"]
-    async with open_output(argv, ENTRY_MAX_BYTES) as (output, errors):
+    from agent.host.services.systemd.journal_export import (
+        ExportParser,  # late: not every agent reads a journal
+    )
+
+    argv = ["journalctl", "--output=export", "--no-pager", "--quiet", *options]
+    argv.append(f"--output-fields=MESSAGE,{','.join(fields)}")
+    parser = ExportParser()
+    async with open_output(argv, READ_BYTES) as (output, errors):
         has_entries = False
-        while True:
-            try:
-                raw = await output.readline()
-            except ValueError:  # the line exceeds ENTRY_MAX_BYTES
-                raw = None
-            if raw == b"":
-                break
-            has_entries = True
-            yield raw
+        while data := await output.read(READ_BYTES):
+            for entry in parser.feed(data):
+                has_entries = True
+                yield entry
         if has_entries:
             return
         message = (await errors.read()).decode(errors="backslashreplace").strip()
@@ -281,29 +274,19 @@ def journal_permission_message() -> str:
     return f"user {agent_user()}, which runs the agent, may not read the journal; {group_grant('systemd-journal')}"
 
 
-def parse_entry(raw: bytes) -> list[JournalLine]:
-    """Parses one entry of `journalctl --output=json` into its masked lines; empty if the entry is invalid."""
-    try:
-        entry = host_json(raw)
-    except ValueError:
-        return []
-    message = _field_text(entry.get("MESSAGE")) if isinstance(entry, dict) else None
+def parse_entry(entry: dict[str, str]) -> list[JournalLine]:
+    """Returns the masked lines of a journal entry; empty if the entry has no message."""
+    message = entry.get("MESSAGE")
     if message is None:
         return []
 
-    identifier = _field_text(entry.get("SYSLOG_IDENTIFIER"))
+    identifier = entry.get("SYSLOG_IDENTIFIER")
     at_ms = host_time_ms(entry.get("__REALTIME_TIMESTAMP"), 10**6)
     cursor = entry.get("__CURSOR")
     return [
         JournalLine(at_ms, log_text(line), identifier, f"{cursor}#{index}")
         for index, line in enumerate(message.splitlines() or [""])
     ]
-
-
-def _field_text(value: object) -> str | None:
-    if isinstance(value, list):  # journalctl's form for bytes that are not valid text
-        return bytes(b & 255 for b in value if isinstance(b, int)).decode(errors="backslashreplace")
-    return value if isinstance(value, str) else None
 
 
 _SYSTEMD_START_ERROR = re.compile(r"Failed to load environment files: .*")

@@ -11,7 +11,6 @@ from agent.host.services.systemd.journalctl import read_entries
 from agent.host.services.systemd.run_history import NOT_STARTED, Run
 from agent.host.services.systemd.systemd_dbus import Bus
 from agent.system.clocks.host_time import host_time_ms
-from agent.text.host_json import host_json
 
 # Message ids of systemd's catalog.
 FAILED = "d9b373ed55a64feb8242e02dbe79a49c"
@@ -83,9 +82,9 @@ async def _read(
         options.append(f"JOB_TYPE={job_type}")
 
     entries: list[_Entry] = []
-    async with asyncio.timeout(TIMEOUT_S), contextlib.aclosing(read_entries(fields, options)) as lines:
-        async for line in lines:
-            entry = _parse(line or b"", fields)
+    async with asyncio.timeout(TIMEOUT_S), contextlib.aclosing(read_entries(fields, options)) as output:
+        async for data in output:
+            entry = _parse(data or {}, fields)
             if entry is None:
                 continue
             if entry.at_ms < since_ms or len(entries) == ENTRIES_MAX:
@@ -94,19 +93,12 @@ async def _read(
     return entries
 
 
-def _parse(line: bytes, fields: tuple[str, ...]) -> _Entry | None:
-    try:
-        data = host_json(line)
-    except ValueError:
-        return None
-    if not isinstance(data, dict):
-        return None
-
+def _parse(data: dict[str, str], fields: tuple[str, ...]) -> _Entry | None:
     at_ms = host_time_ms(data.get("__REALTIME_TIMESTAMP"), 10**6)
     message_id, unit, run_id, job_result = (data.get(field) for field in fields)
-    if at_ms is None or not isinstance(message_id, str) or not isinstance(unit, str):
+    if at_ms is None or message_id is None or unit is None:
         return None
     if message_id == START_FAILED:
         error = START_ERRORS.get(str(job_result))
         return _Entry(message_id, unit, f"{NOT_STARTED}{at_ms}", at_ms, error) if error else None
-    return _Entry(message_id, unit, run_id, at_ms) if isinstance(run_id, str) else None
+    return None if run_id is None else _Entry(message_id, unit, run_id, at_ms)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import json
 import re
 import time
 from collections import Counter
@@ -169,7 +168,7 @@ class SimulatedSystemd(FakeSystemd):
             and re.search(values.get("--grep", [""])[0], entry["MESSAGE"])
         ]
         for entry in reversed(entries) if "--reverse" in values else entries:
-            yield json.dumps(entry).encode()
+            yield entry
 
     # --- units
 

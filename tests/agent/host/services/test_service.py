@@ -181,14 +181,14 @@ def test_process_tree_has_session_and_descendants_and_counts_shared_memory_once(
 
 
 def test_journal_message_with_several_lines_or_bytes_is_split_into_lines() -> None:
-    message = b'{"__CURSOR":"s=1;i=2","__REALTIME_TIMESTAMP":"1700000000123456","MESSAGE":"one\\ntwo"}'
+    message = {"__CURSOR": "s=1;i=2", "__REALTIME_TIMESTAMP": "1700000000123456", "MESSAGE": "one\ntwo"}
     assert parse_entry(message) == [
         (1700000000123, "one", None, "s=1;i=2#0"),
         (1700000000123, "two", None, "s=1;i=2#1"),
     ]
-    (line,) = parse_entry(b'{"MESSAGE":[104,105,27],"SYSLOG_IDENTIFIER":"x"}')
+    (line,) = parse_entry({"MESSAGE": "hi\x1b", "SYSLOG_IDENTIFIER": "x"})
     assert line[:3] == (None, "hi\\x1b", "x")
-    assert parse_entry(b"no JSON") == [] and parse_entry(b"{}") == []
+    assert parse_entry({}) == []
 
 
 def test_failure_line_is_first_error_since_last_start() -> None:

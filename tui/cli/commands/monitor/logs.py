@@ -6,8 +6,9 @@ import asyncio
 import contextlib
 import logging
 import sys
-from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Sequence
 from dataclasses import dataclass, replace
+from itertools import groupby
 from typing import TYPE_CHECKING, Protocol, TypeVar
 
 import click
@@ -144,11 +145,11 @@ class Program:
 
 
 class _Log(Protocol[Item]):
-    """Reads and prints the items of a log, which are lines or events."""
+    """Reads and prints the items of a log, which are batches of lines, or events."""
 
     def items(self, target: Target) -> AsyncGenerator[tuple[Target, Item], None]: ...
 
-    def show(self, target: Target, item: Item) -> None: ...
+    def show(self, target: Target, item: Item, /) -> None: ...
 
 
 async def _service_or_project(scope: Scope, node: str, name: str, query: LogQuery) -> int:
@@ -268,42 +269,56 @@ class _ProgramLog:
 
     async def items(
         self, target: Target, backlog_limit: int | None = None
-    ) -> AsyncGenerator[tuple[Target, SentLine], None]:
+    ) -> AsyncGenerator[tuple[Target, list[SentLine]], None]:
         """Yields the lines that match the query. With `backlog_limit`, yields only up to that many existing lines."""
         self._printed.restart()
         params = self._query.params()
         if backlog_limit is not None:
             limit = backlog_limit if self._query.limit is None else min(backlog_limit, self._query.limit)
             params = params | {"limit": limit, "follow": False, "all": False}
-        async with contextlib.aclosing(target.client.log(target.id, self._name, params)) as lines:
-            async for item in lines:
-                at_ms = item.get("at_ms")
-                line = str(item.get("line"))
-                if self._printed.add(at_ms, line):
-                    yield target, item
+        async with contextlib.aclosing(target.client.log_batches(target.id, self._name, params)) as batches:
+            async for batch in batches:
+                new = [item for item in batch if self._printed.add(item.get("at_ms"), str(item.get("line")))]
+                if new:
+                    yield target, new
 
-    def show(self, target: Target, item: SentLine) -> None:
-        kept_by = str(item.get("kept_by") or "")
-        if kept_by != self._kept_by:
-            self._kept_by = kept_by
-            if kept_by:
+    def show(self, target: Target, batch: list[SentLine]) -> None:
+        for kept_by, items in groupby(batch, key=lambda item: str(item.get("kept_by") or "")):
+            if kept_by and kept_by != self._kept_by:
                 print_notice(f"{target.name}/{self._name}: {target.name} is away; {kept_by} kept these lines")
-            else:
+            elif kept_by != self._kept_by:
                 print_notice(f"{target.name} is back")
-        if self._scope.json:
-            blank = {"at_ms": None, "node": target.name, "daemon": self._name, "line": None, "kept_by": None}
-            print_json_line({**blank, **item})
-        else:
-            print_text(_format_line(item, log_name(target.name, self._name) if self._labelled else ""))
+            self._kept_by = kept_by
+            if self._scope.json:
+                blank = {
+                    "at_ms": None,
+                    "node": target.name,
+                    "daemon": self._name,
+                    "line": None,
+                    "kept_by": None,
+                }
+                for item in items:
+                    print_json_line({**blank, **item})
+            else:
+                print_text(_format_lines(items, log_name(target.name, self._name) if self._labelled else ""))
 
 
-def _format_line(item: SentLine, label: str = "") -> str:
+def _format_lines(items: Iterable[SentLine], label: str) -> str:
     from agent.text.formatting import finite_number
     from agent.views.events.logs import LogSource, item_text
     from tui.cli.text_table import printed_time
 
-    text = item_text(LogSource("", "", daemon="-"), item, sys.maxsize)
-    return "  ".join(filter(None, (printed_time(finite_number(item.get("at_ms"))), label, text)))
+    def second_of(item: SentLine) -> float | None:
+        at_ms = finite_number(item.get("at_ms"))
+        return None if at_ms is None else at_ms // 1000 * 1000
+
+    source = LogSource("", "", daemon="-")
+    lines = []
+    for at_ms, same_second in groupby(items, key=second_of):
+        time = printed_time(at_ms)
+        for item in same_second:
+            lines.append("  ".join(filter(None, (time, label, item_text(source, item, sys.maxsize)))))
+    return "\n".join(lines)
 
 
 class _NodeEvents:
@@ -446,10 +461,11 @@ async def _print_backlog(
                 read_slots,
                 contextlib.aclosing(logs[index].items(program.target, MERGED_LINES_PER_PROGRAM)) as items,
             ):
-                async for _, item in items:
-                    at_ms = item.get("at_ms") or at_ms  # a line without a time belongs to the one before
-                    lines.append((at_ms, index, item))
-                    count += 1
+                async for _, batch in items:
+                    for item in batch:
+                        at_ms = item.get("at_ms") or at_ms  # a line without a time belongs to the one before
+                        lines.append((at_ms, index, item))
+                    count += len(batch)
         except LinkClosed:
             raise
         except QuarterdeckError as error:
@@ -463,8 +479,8 @@ async def _print_backlog(
     await asyncio.gather(*(read(index, program) for index, program in enumerate(programs)))
     lines.sort(key=lambda line: line[:2])  # by time, then by program
     start = 0 if query.limit is None else max(0, len(lines) - query.limit)
-    for _, index, item in lines[start:]:
-        logs[index].show(programs[index].target, item)
+    for index, adjacent in groupby(lines[start:], key=lambda line: line[1]):
+        logs[index].show(programs[index].target, [item for _, _, item in adjacent])
     for text in sorted(problems):
         print_notice(text)
     return problems

@@ -14,7 +14,7 @@ from agent.host.services.systemd.journal_search import search_journal
 pytestmark = pytest.mark.real_time
 
 STAND_IN = """#!{python}
-import json, sys
+import sys
 wanted = next(word.removeprefix("--grep=") for word in sys.argv if word.startswith("--grep="))
 assert wanted == "a\\\\.b" and "--reverse" in sys.argv and "--since=@12" in sys.argv, sys.argv
 for number, more in enumerate((
@@ -24,7 +24,9 @@ for number, more in enumerate((
     {{"_SYSTEMD_UNIT": "session-4.scope"}},
     {{"_SYSTEMD_UNIT": "podman.service", "CONTAINER_NAME": "web"}},
 )):
-    print(json.dumps({{"__REALTIME_TIMESTAMP": f"{{9 - number}}000", "MESSAGE": "one a.b", **more}}))
+    for name, value in {{"__REALTIME_TIMESTAMP": f"{{9 - number}}000", "MESSAGE": "one a.b", **more}}.items():
+        print(f"{{name}}={{value}}")
+    print()
 """
 
 

@@ -23,10 +23,8 @@ from agent.host.services.systemd.journalctl import (
 from discovery.errors import Refused
 
 STAND_IN = """#!{python}
-import json, sys
 for text in ("short", "x" * 5000, "y" * {longest}, "last"):
-    whole = len(text) < 4096 or "--all" in sys.argv
-    print(json.dumps({{"__REALTIME_TIMESTAMP": "1000", "MESSAGE": text if whole else None}}))
+    print(f"__REALTIME_TIMESTAMP=1000\\nMESSAGE={{text}}\\n")
 """
 
 
@@ -89,7 +87,7 @@ def test_host_without_a_journal_says_so(tmp_path: Path, monkeypatch: pytest.Monk
 
 
 JOURNAL = """#!{python}
-import json, sys
+import sys
 options = dict(word.lstrip("-").partition("=")[::2] for word in sys.argv[1:])
 rows = [(1000 * at, f"line {{at}}\\nmore of {{at}}") for at in range(100)]
 cursor = options.get("cursor")
@@ -100,7 +98,8 @@ else:
     rows = [row for row in rows if cursor is None or row[0] >= int(cursor)]
 with open({log!r}, "a") as log:
     for at, text in rows[: int(options.get("lines", 1000))]:
-        print(json.dumps({{"__CURSOR": str(at), "__REALTIME_TIMESTAMP": str(at * 1000), "MESSAGE": text}}), flush=True)
+        length = len(text).to_bytes(8, "little").decode()
+        print(f"__CURSOR={{at}}\\n__REALTIME_TIMESTAMP={{at * 1000}}\\nMESSAGE\\n{{length}}{{text}}\\n", flush=True)
         log.write("x")
 """
 
@@ -164,7 +163,7 @@ def test_host_journal_covers_all_services_and_names_each_program(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     program = tmp_path / "journalctl"
-    program.write_text("""#!/bin/sh\nprintf '{"SYSLOG_IDENTIFIER": "cron", "MESSAGE": "%s"}\\n' "$*"\n""")
+    program.write_text("""#!/bin/sh\nprintf 'SYSLOG_IDENTIFIER=cron\\nMESSAGE=%s\\n\\n' "$*"\n""")
     program.chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.setattr(journalctl, "JOURNAL_FOLDERS", (tmp_path,))

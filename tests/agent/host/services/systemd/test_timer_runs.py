@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 from typing import Any
@@ -71,13 +70,13 @@ class Host:
         entry = {"MESSAGE_ID": message_id, "UNIT": JOB, "INVOCATION_ID": run_id}
         self.journal.append({**entry, "__REALTIME_TIMESTAMP": str(self.now_ms * 1000)})
 
-    async def read_entries(self, fields: object, options: list[str]) -> AsyncIterator[bytes]:
+    async def read_entries(self, fields: object, options: list[str]) -> AsyncIterator[dict[str, str] | None]:
         if not self.has_journal:
             raise FileNotFoundError
-        yield b"[damaged"
+        yield None
         for entry in reversed(self.journal):
             if f"MESSAGE_ID={entry['MESSAGE_ID']}" in options:
-                yield json.dumps(entry).encode()
+                yield entry
 
     async def verdict(self, after_s: int = 5) -> str:
         self.now_ms += after_s * 1000
