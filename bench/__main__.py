@@ -57,6 +57,7 @@ SUBJECTS = (
     "unit_cpu",
     "restart",
     "commands",
+    "bulk",
     "checks",
     "host",
     "guests",
