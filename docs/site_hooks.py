@@ -12,7 +12,7 @@ from mkdocs.structure.pages import Page
 
 DOCS = Path(__file__).resolve().parent
 ROOT = DOCS.parent
-SECTIONS = ("guides", "reference", "internals", "project")
+SECTIONS = {"guides": "Guides", "reference": "Reference", "internals": "For developers", "project": "Project"}
 SEARCH_BOOST = {"guides": 3, "internals": 0.3, "project": 0.1}
 RELATIVE_LINK = re.compile(r"(?<=\]\()[^)#:\s]+(?=[#)])")
 
@@ -60,7 +60,10 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
 
     sources = [*linked_files(DOCS / "index.md"), *project_files()]
     paths = dict.fromkeys(map(site_path, sources))
-    sections = [{name.title(): [path for path in paths if path.startswith(f"{name}/")]} for name in SECTIONS]
+    sections = [
+        {title: [path for path in paths if path.startswith(f"{folder}/")]}
+        for folder, title in SECTIONS.items()
+    ]
     config.nav = [{"Home": "index.md"}, *sections, "upgrades.md"]
     return files
 

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Talks to an agent in asyncssh and msgpack alone: what docs/reference/wire.md says, read by somebody else.
+"""Talks to an agent in asyncssh and msgpack alone: what docs/internals/wire.md says, read by somebody else.
 
     python examples/wire.py ~/.local/state/quarterdeck/run/lab.web1.json ~/.config/quarterdeck/client_ed25519 hello
     python examples/wire.py RUN_FILE KEY nodes '{"mesh": "lab"}'

@@ -1,4 +1,4 @@
-"""Tests that the manual's table "What notifies by default" has every kind of note and hold."""
+"""Tests that the manual's tables of what isn't sent have every kind of note and hold."""
 
 import ast
 from pathlib import Path
@@ -8,6 +8,7 @@ import pytest
 from agent.alerts.records import holds
 
 ROOT = Path(__file__).parents[1]
+SECTIONS = {"guides/alerts.md": "What notifies by default", "internals/delivery.md": "Held notifications"}
 HOLDS = {name: hold for name, hold in vars(holds).items() if isinstance(hold, holds.Hold)}
 NOTES = {
     "protocol/lists/chains.py:chain_problems": ["down to one copy"],
@@ -37,9 +38,11 @@ NOTES = {
 
 @pytest.fixture(scope="module")
 def table():
-    page = (ROOT / "docs/reference/alerts.md").read_text(encoding="utf-8")
-    section = page.partition("\n## What notifies by default\n")[2].partition("\n## ")[0]
-    return "\n".join(line for line in section.lower().splitlines() if line.startswith("|"))
+    lines = []
+    for page, heading in SECTIONS.items():
+        text = (ROOT / "docs" / page).read_text(encoding="utf-8")
+        lines += text.partition(f"\n## {heading}\n")[2].partition("\n## ")[0].lower().splitlines()
+    return "\n".join(line for line in lines if line.startswith("|"))
 
 
 @pytest.mark.parametrize("name", HOLDS)

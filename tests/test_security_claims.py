@@ -1,4 +1,4 @@
-"""Maps each claim in the tables of docs/reference/security.md to the tests that show it.
+"""Maps each claim in the tables of docs/guides/security.md to the tests that show it.
 
 A claim is a part of a "Can't" cell. To add one to the page, add it here with its test.
 """
@@ -12,7 +12,7 @@ import pytest
 
 from tests.manual import DOCS, ROOT, TEXTS
 
-PAGE = TEXTS[DOCS / "reference/security.md"]
+PAGE = TEXTS[DOCS / "guides/security.md"]
 
 KEYS = "fleet/test_key_limits.py::"
 OPERATOR_KEYS = "fleet/test_operator_keys.py::"
@@ -115,7 +115,7 @@ CANNOT: dict[str, dict[str, list[str]]] = {
     },
     "An operator's key": {
         "Exceed that role": [OPS_BY_SIGNER, METHODS_BY_LOGIN, FIRST_KEY_LIMITS],
-        "a host's [`max_role`](access.md#maximum-role)": [
+        "a host's `max_role`": [
             KEYS + "test_max_role_blocks_a_node_that_calls_the_host_directly",
             LOGS_NOT_SEARCHED,
             "fleet/test_rights.py::test_host_refuses_what_is_above_its_max_role",

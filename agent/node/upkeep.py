@@ -227,7 +227,7 @@ def stop_at_end_of_stdin(shutdown: Shutdown) -> None:
 async def delete_expired(components: Components) -> None:
     """Deletes expired command output, files of removed daemons, copies, downloads and jobs.
 
-    docs/reference/files.md lists the retention periods.
+    docs/internals/storage.md lists the limits.
     """
     workload = components.workload
     chains = workload.chains

@@ -97,7 +97,7 @@ class DaemonSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     env: dict[str, Text] = {}
     """Environment variables, added to the agent's: `{ PORT = "80" }`."""
     secrets: dict[str, SecretName] = {}
-    """Environment variables that get the value of a [secret](programs.md#secrets): `{ DB_PASSWORD = "db" }`."""
+    """Environment variables that get the value of a [secret](../guides/secrets.md): `{ DB_PASSWORD = "db" }`."""
     cwd: str | None = None
     """The working directory, an absolute path. Default: the agent's own."""
     user: str | None = None
@@ -124,8 +124,8 @@ class DaemonSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     copy_log: bool = True
     """Copy the log's last 256 KiB to two other nodes, in case the host dies."""
     snapshot: Literal["host"] | None = None
-    """By default, a daemon with `count = 1` takes its last [snapshot](daemon-protocol.md#snapshots) along when it moves.
-    With `"host"`, snapshots never leave their host."""
+    """By default, a daemon with `count = 1` takes its last [snapshot](../internals/daemon-protocol.md#snapshots) along
+    when it moves. With `"host"`, snapshots never leave their host."""
     control: ControlHooks = ControlHooks()
     """Hooks for programs that don't use the SDK. Each is a signal name or a command."""
     resources: Resources | None = None
@@ -200,7 +200,7 @@ class AlertSpec(
     forbid_unknown_fields=True,
     rename={"for_": "for", "again": "again"},
 ):
-    """An alert rule. An entry named after a [built-in alert](alerts.md#built-in-alerts) modifies that alert."""
+    """An alert rule. An entry named after a [built-in alert](../guides/alerts.md#built-in-alerts) modifies that alert."""
 
     name: Annotated[str, Meta(min_length=1, max_length=64)]
     """The name in notifications."""
@@ -222,7 +222,7 @@ class AlertSpec(
 
 
 class PatchSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A [window](patches.md#patch-windows) in which hosts patch themselves, as with `qd patch`."""
+    """A [window](../guides/patching.md) in which hosts patch themselves, as with `qd patch`."""
 
     name: Name
     """The name in `qd jobs` and in the report."""
@@ -245,7 +245,7 @@ class PatchSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     settle: str | int | float = "20s"
     """How long newly started services must stay up before the next host is patched."""
     images: Annotated[tuple[str, ...], Meta(max_length=200)] = ()
-    """The [images](images.md#patch-windows) to update, by Compose project or `PROJECT/SERVICE`: `["shop", "media/*"]`.
+    """The [images](../guides/images.md) to update, by Compose project or `PROJECT/SERVICE`: `["shop", "media/*"]`.
     Hosts update one at a time."""
     packages: bool = True
     """If `false`, the window updates only images, and never drains or reboots a host."""
@@ -264,7 +264,7 @@ class Pause(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
 
 class CheckSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A check probes an address, expects reports from a scheduled job, or runs a command. Specify one of `url`,
-    `heartbeat` and `command`. See [Checks](checks.md)."""
+    `heartbeat` and `command`. See [Checks](../guides/checks.md)."""
 
     name: Name
     """The name in `qd checks` and in notifications."""
@@ -299,7 +299,7 @@ class CheckSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     count: Annotated[int, Meta(ge=1, le=64)] | None = None
     """Number of hosts that probe. Default: 3."""
     secrets: Annotated[dict[str, SecretName], Meta(max_length=16)] = {}
-    """Maps a header to the name of a [secret](programs.md#secrets), as in `{ Authorization = "shop-token" }`. The probe
+    """Maps a header to the name of a [secret](../guides/secrets.md), as in `{ Authorization = "shop-token" }`. The probe
     sends the secret's value, except if a redirect leads to another origin. A key such as `"?apikey"` appends the value
     to the URL as that query parameter."""
     verify: bool = True
@@ -321,8 +321,8 @@ class CheckSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     )
     """The exit statuses of a job that count as success. Default: `[0]`."""
     token: SecretName | None = None
-    """The [secret](programs.md#secrets) that holds the token of the job's [ping URL](ping-urls.md). Can't be combined
-    with `on`."""
+    """The [secret](../guides/secrets.md) that holds the token of the job's [ping URL](../guides/heartbeats.md).
+    Can't be combined with `on`."""
     pause: Pause | None = None
     """A recurring period in which failures raise no new alerts and don't affect uptime."""
     command: Annotated[list[Argument], Meta(min_length=1, max_length=256)] | None = None

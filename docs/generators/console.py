@@ -27,7 +27,7 @@ FILTERS = (
     ("`web`, `/w.b/`", "rows that contain this word, or match this regular expression"),
     ("`state:dead,degraded`", "rows where the column has one of these values"),
     ("`cpu>80`, `since<5m`", "rows where the comparison holds: `>` `>=` `<` `<=` `=`"),
-    ("`tag.zone=a,b`", "rows of [hosts](selectors.md) with one of these tag values"),
+    ("`tag.zone=a,b`", "rows of [hosts](../guides/selectors.md) with one of these tag values"),
     ("`node=web-*`", "rows whose node name matches; `*` stands for any text"),
     ("`!kind:console`", "rows that don't match the filter after `!`"),
     ("`sort:-cpu,name`", "the sort order; `-` means descending"),

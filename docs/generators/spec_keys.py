@@ -29,7 +29,7 @@ class Key(NamedTuple):
 
 def spec() -> Iterator[str]:
     yield (
-        "These are the keys of the [spec](../guides/concepts.md#the-spec). Keys are optional unless marked as required. "
+        "These are the keys of the [spec](../guides/configuration.md). Keys are optional unless marked as required. "
         "The type `list(64)` is a list of at most 64 items. Items are strings unless another type is given. "
         'A `map` is a table of strings. A `duration` is a string such as `"30s"` or `"7d"`, or a number of seconds.'
     )

@@ -24,7 +24,7 @@ FOR_S = {
     "revocation refused": 30,
     "revoked key used": 0,
 }
-"""The `for` of each built-in alert, as in docs/reference/alerts.md."""
+"""The `for` of each built-in alert, as in docs/guides/alerts.md."""
 
 # The times to notice a trouble.
 DEATH_S = 7  # measured.md: a pulled cable, in the worst run
@@ -32,25 +32,25 @@ LONE_DEATH_S = 30  # states.md: no other host can confirm the loss
 HANG_S = 15  # states.md: an agent that hangs on a living host
 LIST_S = 5  # the sender fetches a list this often
 CRASH_S = 35  # a container, or a unit that systemd restarts: the agent looks every 30 s
-RESTART_LOOP_S = 60  # services.md: a loop with status 0
-EXPECTED_S = 600  # services.md: the run after which a service is expected
-EXPECTED_LAG_S = 30  # services.md: the time in which the agent notices that
+RESTART_LOOP_S = 60  # detection.md: a loop with status 0
+EXPECTED_S = 600  # detection.md: the run after which a service is expected
+EXPECTED_LAG_S = 30  # detection.md: the time in which the agent notices that
 STRANDED_S = (
-    300  # services.md: the wait for a service that was recreated, or stopped with a crashed dependency
+    300  # detection.md: the wait for a service that was recreated, or stopped with a crashed dependency
 )
-HUNG_JOB_S = 180  # services.md: a timer job without CPU use or I/O
+HUNG_JOB_S = 180  # detection.md: a timer job without CPU use or I/O
 DISK_S = 45  # disks.md
 BOOT_WAIT_S = 300  # disks.md: nothing is missing so soon after a boot
-ARRAY_S, POOL_S = 60, 1800  # hardware.md: a lost member; errors that only ZFS has counted
-LOG_S = 60 + ARRAY_S  # hardware.md: errors in two different minutes
+ARRAY_S, POOL_S = 60, 1800  # disks.md: a lost member; errors that only ZFS has counted
+LOG_S = 60 + ARRAY_S  # detection.md: errors in two different minutes
 UNWATCHED_S = 45  # from the reading that failed to its row
-TWINS_END_S = 180  # hosts.md: from the stop of a clone until its node accepts commands again
-ASK_SYSTEMD_S, ASK_ENGINE_S = 60, 30  # alerts.md: the time between the readings of an idle agent
+TWINS_END_S = 180  # storage.md: from the stop of a clone until its node accepts commands again
+ASK_SYSTEMD_S, ASK_ENGINE_S = 60, 30  # detection.md: the time between the readings of an idle agent
 BACK_WITHIN_S = 180  # states.md: a host that was shut down
-POWER_CUT_S = 180  # alerts.md: the wait for all hosts
+POWER_CUT_S = 180  # delivery.md: the wait for all hosts
 JOB_HEALTH_S = 300  # jobs.md: a host has to be as well as before
-MISSED_S = 10  # patches.md: from the close of a window that couldn't begin to its row
-JOB_GRACE_S = 30  # jobs.md: a host's alerts stay muted this long after its turn
+MISSED_S = 10  # from the close of a window that couldn't begin to its row
+JOB_GRACE_S = 30  # alerts.md: a host's alerts stay muted this long after its turn
 JOB_REBOOT_S = 600  # jobs.md: a host has to be back
 
 

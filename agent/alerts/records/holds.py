@@ -1,4 +1,4 @@
-"""The reasons for holding a notification, and what ends each. `docs/reference/notifications.md` lists them too."""
+"""The reasons for holding a notification, and what ends each. The manual lists them too."""
 
 from __future__ import annotations
 

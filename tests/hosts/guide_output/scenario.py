@@ -137,7 +137,7 @@ STEPS: tuple[Block | Callable[[Lab], None], ...] = (
         "tutorial", "$ qd deploy root@web-1 root@web-2 root@db-1 --mesh lab", keep="^continue|^HOST|  done"
     ),
     Block("tutorial", "$ qd status", until=r"all healthy\n  note: no contact"),
-    Block("debugging", "$ qd doctor", keep="^ok|no contact", until="no contact", varies=ANY_HOST),
+    Block("troubleshooting", "$ qd doctor", keep="^ok|no contact", until="no contact", varies=ANY_HOST),
     add_contacts,
     Block(
         "tutorial",
@@ -216,9 +216,7 @@ STEPS: tuple[Block | Callable[[Lab], None], ...] = (
         "alerts", "$ qd alerts show nginx", keep=r"^(TIMELINE|$|\d|CONTACTS|boss|phone)", until="phone +sent"
     ),
     Block("services", "$ qd services", keep="^SERVICE|[✕●]", until="gzip.*● running", varies=ANY_HOST),
-    Block(
-        "services", "$ qd logs web-2/nginx", keep="emerg|test failed|Control|Failed with", until="Failed with"
-    ),
+    Block("logs", "$ qd logs web-2/nginx", keep="emerg|test failed|Control|Failed with", until="Failed with"),
     Block(
         "causes",
         "$ qd changes web-2 --since 2h",

@@ -1,4 +1,4 @@
-"""Says who may command each node, according to docs/reference/access.md. It shares no code with the product.
+"""Says who may command each node, according to docs/guides/access.md. It shares no code with the product.
 
 Keys have names here; `world.World` has the real ones. Time is counted in hours.
 """

@@ -1,4 +1,4 @@
-"""The promises of docs/reference/security.md that hold in every history. They are checked as a user would see them."""
+"""The promises of docs/guides/security.md that hold in every history. They are checked as a user would see them."""
 
 from __future__ import annotations
 
