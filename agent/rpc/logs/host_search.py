@@ -171,7 +171,7 @@ class HostSearch:
                 now_ms = wall_ms()
                 containers = []
                 units = {}
-                for row in (await self.host_services.services(True)).rows:
+                for row in (await self.host_services.services(True, usage=False)).rows:
                     service = decode_row(ListedService, row)
                     if service.kind == "daemon":
                         continue
