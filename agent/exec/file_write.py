@@ -31,7 +31,7 @@ from agent.exec.copy_plan import (
 )
 from agent.exec.shared_files import overwrite
 from agent.protocol.api.commands import CopiedFile
-from agent.system.files.file_access import access_of, open_folder, read_access
+from agent.system.files.file_access import access_of, open_folder, open_folder_fd, read_access
 from agent.system.files.path_calls import announce_path, call_on_path, detach
 from agent.system.files.small_files import sync_file_systems, sync_folder, write_file
 from discovery.error_log import log_and_ignore
@@ -174,7 +174,7 @@ class FileWrite:
             announce_path(requested)
             fd = part.fd
             if fd is None:
-                with open_folder(part.place.staging_folder) as folder:
+                with open_folder_fd(part.place.staging_folder) as folder:
                     fd = self._open_in(folder, part)
             try:
                 info = os.fstat(fd)
@@ -186,19 +186,19 @@ class FileWrite:
                 if part.fd is None:
                     os.close(fd)
 
-    def _open_in(self, folder: Path, part: _Part) -> int:
+    def _open_in(self, folder: int, part: _Part) -> int:
         if part.is_named:
-            return os.open(folder / part.name, WRITE_FLAGS | os.O_NOFOLLOW | os.O_NONBLOCK)
+            return os.open(part.name, WRITE_FLAGS | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=folder)
         stays_open = self._current < FSYNC_FILES_MAX
         if stays_open:
             try:
-                part.fd = os.open(folder, WRITE_FLAGS | os.O_TMPFILE, 0o600)
+                part.fd = os.open(".", WRITE_FLAGS | os.O_TMPFILE, 0o600, dir_fd=folder)
                 return part.fd
             except OSError as error:
                 if error.errno not in (errno.EOPNOTSUPP, errno.EISDIR, errno.ENOENT, errno.EINVAL):
                     raise
                 logger.debug("O_TMPFILE is unsupported (errno %s)", error.errno)
-        fd = os.open(folder / part.name, WRITE_FLAGS | os.O_CREAT | os.O_EXCL, 0o600)
+        fd = os.open(part.name, WRITE_FLAGS | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=folder)
         part.is_named = True
         part.fd = fd if stays_open else None
         return fd
@@ -230,15 +230,14 @@ class FileWrite:
 
     def _move(self, part: _Part) -> None:
         place = part.place
-        with open_folder(place.staging_folder) as staging, open_folder(place.path.parent) as folder:
-            temporary = staging / part.name
+        with open_folder_fd(place.staging_folder) as staging, open_folder_fd(place.path.parent) as folder:
             if place.entry.kind == "link":
-                temporary.symlink_to(place.entry.content)
+                os.symlink(place.entry.content, part.name, dir_fd=staging)
             elif not part.is_named:
                 # Only with a directory descriptor does Python call linkat, which can follow the link in /proc.
-                os.link(f"/proc/self/fd/{part.fd}", part.name, dst_dir_fd=int(staging.name))
+                os.link(f"/proc/self/fd/{part.fd}", part.name, dst_dir_fd=staging)
             part.is_named = True
-            temporary.replace(folder / place.path.name)
+            os.replace(part.name, place.path.name, src_dir_fd=staging, dst_dir_fd=folder)
             part.is_named = False
         if part.fd is not None:  # a program can't start while it is open for writing
             os.close(part.fd)

@@ -61,10 +61,12 @@ class CopySource:
             entry = Entry(name, "link", mode, content=os.readlink(path))  # noqa: PTH115 - keeps the exact text
         elif stat.S_ISREG(info.st_mode) or path.samefile(os.devnull):
             with path.open("rb") as file:
-                is_key = not mode & stat.S_IROTH and PRIVATE_KEY in file.read(DIFF_FILE_BYTES)
-                file.seek(0)
-                sha256 = hashlib.file_digest(file, "sha256").hexdigest()
-                entry = Entry(name, "file", mode, file.tell(), sha256, is_private_key=is_key)
+                head = file.read(DIFF_FILE_BYTES)
+                is_key = not mode & stat.S_IROTH and PRIVATE_KEY in head
+                sha256 = hashlib.sha256(head)
+                while data := file.read(DIFF_FILE_BYTES):
+                    sha256.update(data)
+                entry = Entry(name, "file", mode, file.tell(), sha256.hexdigest(), is_private_key=is_key)
         else:
             raise LocalError(f"{os_text(path)}: a device, pipe or socket can't be copied")
         if os_text(name + entry.content) != name + entry.content:
@@ -75,7 +77,7 @@ class CopySource:
 
         self.files[name] = LocalFile(path, entry)
         if entry.kind == "folder":
-            for child in sorted(path.iterdir()):
+            for child in sorted(path.iterdir(), key=lambda child: child.name):
                 self._add(posixpath.join(name, child.name), child, child.lstat())
 
     def methods(self) -> Mapping[str, Handler]:

@@ -140,16 +140,19 @@ def resolve_guarded(path: Path) -> tuple[Path, str | None]:
 
 @contextlib.contextmanager
 def open_folder(folder: Path) -> Iterator[Path]:
-    """Opens a directory, and yields a path to it that concurrent renames can't redirect.
+    """Like `open_folder_fd`, but yields a path to the directory that concurrent renames can't redirect."""
+    with open_folder_fd(folder) as fd:
+        yield Path(f"/proc/self/fd/{fd}")
 
-    Raises FileNotFoundError if a part of `folder` has become a symlink.
-    """
+
+@contextlib.contextmanager
+def open_folder_fd(folder: Path) -> Iterator[int]:
+    """Yields a descriptor of a directory. Raises FileNotFoundError if a part of `folder` has become a symlink."""
     fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        opened = f"/proc/self/fd/{fd}"
-        if os.readlink(opened) != str(folder):  # noqa: PTH115 - much faster, and called for each file of a copy
+        if os.readlink(f"/proc/self/fd/{fd}") != str(folder):  # noqa: PTH115 - Path is too slow for each file
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), str(folder))
-        yield Path(opened)
+        yield fd
     finally:
         os.close(fd)
 
