@@ -175,9 +175,10 @@ class LogQuery(msgspec.Struct, frozen=True):
         """Returns True if a line passes the time, text and level filters."""
         if not self.is_in_time(at_ms):
             return False
-        is_case_sensitive = self.text != self.text.lower()
-        if self.text not in (line if is_case_sensitive else line.lower()):
-            return False
+        if self.text:
+            is_case_sensitive = self.text != self.text.lower()
+            if self.text not in (line if is_case_sensitive else line.lower()):
+                return False
         return not self.level or has_min_level(line, self.level)
 
 

@@ -195,10 +195,10 @@ def print_json(value: object) -> None:
     json_out().write(msgspec.json.format(_encode_json(value), indent=2).decode() + "\n")
 
 
-def print_json_line(value: Any) -> None:
-    """Prints one JSON object on a line of its own and flushes it."""
+def print_json_line(*values: Any) -> None:
+    """Prints each value as JSON on a line of its own, and then flushes."""
     stdout = json_out()
-    stdout.write(_encode_json(value).decode() + "\n")
+    stdout.write(b"".join(_encode_json(value) + b"\n" for value in values).decode())
     stdout.flush()
 
 

@@ -146,7 +146,9 @@ class LogFile:
                     skipped.append(line)
                     continue
                 own_ms = line_time_ms(line, self.modified_ms // 1000)
-                at_ms = own_ms or self._first_time(reversed(skipped)) or at_ms
+                if skipped and not own_ms:
+                    at_ms = self._first_time(reversed(skipped)) or at_ms
+                at_ms = own_ms or at_ms
                 skipped.clear()
                 if at_ms is None and self.modified_ms < (query.since_ms or 0):
                     continue

@@ -30,7 +30,7 @@ def host_time_ms(value: object, per_second: int) -> int | None:
     `per_second` is the number of input units in a second. Returns None for other input, and for a time before 1970 or
     after 9999.
     """
-    if isinstance(value, str | bytes) and value.isascii() and value.isdigit() and len(value) <= _DIGITS_MAX:
+    if isinstance(value, (str, bytes)) and value.isascii() and value.isdigit() and len(value) <= _DIGITS_MAX:
         value = int(value)
     if not isinstance(value, int):
         return None

@@ -177,6 +177,8 @@ def _lines_option(query: LogQuery) -> list[str]:
 
 def _lines_in_range(lines: list[JournalLine], query: LogQuery) -> list[JournalLine]:
     """Returns the lines of one journal message that lie between the query's `from_line` and `to_line`."""
+    if query.from_line is None and query.to_line is None:
+        return lines
 
     def index_of(position: Position | None) -> int | None:
         """Returns the index of the line at `position`, or None if that line isn't part of this message."""

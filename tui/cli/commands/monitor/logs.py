@@ -297,8 +297,7 @@ class _ProgramLog:
                     "line": None,
                     "kept_by": None,
                 }
-                for item in items:
-                    print_json_line({**blank, **item})
+                print_json_line(*({**blank, **item} for item in items))
             else:
                 print_text(_format_lines(items, log_name(target.name, self._name) if self._labelled else ""))
 
