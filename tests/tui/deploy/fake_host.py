@@ -318,6 +318,9 @@ class FakeHost:
             version = Path(argv[0]).parents[1].name
             start = argv.index("-m")
             line = f"{self.current if version == 'current' else version}: {' '.join(argv[start + 1 :])}"
+            if "tui.deploy.compile_code" in argv:
+                assert argv[-1] == str(self.code / "current")
+                line = line.removesuffix(f" {argv[-1]}")
             if "tui.cli" in argv:
                 assert argv[-2:] == ["--home", str(self.home)]
                 line = line.replace("tui.cli", "qd").partition(" --home")[0]

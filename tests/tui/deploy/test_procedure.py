@@ -52,6 +52,11 @@ def test_first_deploy_creates_the_mesh_and_stores_its_hosts(fleet: FakeFleet) ->
     assert read_seeds(fleet.home, "lab") == [("192.0.2.2", 7420), ("192.0.2.1", 7420)]
 
 
+def test_deploy_announces_its_slow_first_steps_before_they_end(fleet: FakeFleet) -> None:
+    fleet.deploy("root@web-1 web-2")
+    assert fleet.stderr.startswith("connecting to web-1, web-2\npacking the software\n")
+
+
 @pytest.mark.parametrize(
     ("request_name", "step"),
     [

@@ -230,7 +230,10 @@ class VersionTrial:
         """Compiles a version's bytecode in advance, because the update would otherwise time out on a slow host."""
         flags = ["-Xno_debug_ranges"]  # the columns of tracebacks take memory
         module = "tui.deploy.compile_code"
-        self.install.python(record["version"], module, flags=flags, as_root=True, timeout=COMPILE_TIMEOUT_S)
+        previous = str(self.install.current)
+        self.install.python(
+            record["version"], module, previous, flags=flags, as_root=True, timeout=COMPILE_TIMEOUT_S
+        )
 
     def start(self, record: Record) -> None:
         """Installs a version's unit, and restarts the service."""

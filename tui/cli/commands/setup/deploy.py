@@ -198,6 +198,7 @@ async def _deploy(scope: Scope, hosts: Sequence[str], settings: dict[str, Any], 
 
     tasks = host_tasks(hosts)
     _check_usage(scope, settings, len(tasks))
+    print_notice(f"connecting to {some_names([task.row['host'] for task in tasks])}")
     async with AsyncExitStack() as stack:
         inspected = await inspect_hosts(scope, tasks, stack)
         if not inspected:
@@ -211,6 +212,8 @@ async def _deploy(scope: Scope, hosts: Sequence[str], settings: dict[str, Any], 
 
         eligible = admissions.without_stolen(inspected, view.stolen if view else ())
         configured = await choose_settings(eligible, membership, settings)
+        if configured:
+            print_notice("packing the software")
         planner = Planner(python, scope.options["wheels"], scope.home, print_notice)
         plans = await gather_successful(each.host.task.guarded(planner.plan(each)) for each in configured)
         plans = await admissions.plan(await plan_modes(plans, membership), settings["secrets"])
