@@ -13,10 +13,9 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from agent.protocol.api.logs import NO_GUEST_LOG
-from agent.protocol.lists import LISTS
 from agent.protocol.lists.daemons import DAEMONS
 from agent.protocol.lists.host_details import LOGINS
-from agent.protocol.lists.listing import AWAY, NO_OUTAGES, Listing, Query
+from agent.protocol.lists.listing import AWAY, NO_OUTAGES, Listing
 from agent.protocol.lists.processes import USAGE
 from agent.text.formatting import mappings
 from agent.views.events.logs import LogBuffer
@@ -26,7 +25,7 @@ from discovery.error_log import log_error
 from discovery.errors import QuarterdeckError, Refused, RemoteError, Unreachable
 from discovery.text import clean
 from discovery.versions import other_version
-from tui.client.failure_history import fetch_failure_history
+from tui.client.host_lists import fetch_host_list
 from tui.client.meshes.mesh_connections import is_denied
 from tui.console.context import ConsoleContext
 from tui.console.polls.cursor_poll import CursorPoll
@@ -47,10 +46,8 @@ logger = logging.getLogger(__name__)
 
 LIST_INTERVAL_S = 3.0
 INTERVALS_S = {PAGE: 2.0, LOGINS.name: 15.0}
-SPECS = {**LISTS, LOGINS.name: LOGINS}
 KEPT_OFFLINE = ("services", "failures")
 """Lists whose last rows stay on the page of an offline host."""
-PROCESS_LIMIT = 20
 LOG_LINES = 100
 LOG_REPAINT_S = 0.1
 """A busy log is repainted at most this often."""
@@ -138,13 +135,7 @@ class HostPoll:
         return Source(DAEMONS.decode(mappings(page.get("daemons"))), self.ctx.now())
 
     async def _fetch_list(self, client: Client, row: NodeRow, name: str) -> Source:
-        if name == "processes":
-            query = Query(nodes=(row.id,), limit=PROCESS_LIMIT)
-        else:
-            query = Query(nodes=(row.id,), all=name == "services", brief=name in ("patches", "images"))
-        listing = await (
-            fetch_failure_history(client, query) if name == "failures" else client.fetch(SPECS[name], query)
-        )
+        listing = await fetch_host_list(client, row.id, name)
         if not listing.rows:
             raise_if_missing(listing)
 

@@ -6,19 +6,17 @@ import asyncio
 import logging
 import sys
 import time
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import click
 
-from agent.protocol.lists import LISTS
 from agent.protocol.lists.daemons import DAEMONS
-from agent.protocol.lists.listing import Listing, Query
 from discovery.errors import LinkClosed, QuarterdeckError, Refused
 from discovery.text import clean
 from tui.cli.common import complete_node_names, is_terminal, print_json, print_text, run_async, scoped
 from tui.cli.help_layout import QdCommand
 from tui.client.dial.reconnect import retry_on_lost_link
-from tui.client.failure_history import fetch_failure_history
+from tui.client.host_lists import fetch_host_list
 from tui.exit_codes import TIMED_OUT, Fail
 from tui.ops.scope import Scope
 
@@ -164,17 +162,13 @@ async def _read_list(resolver: TargetResolver, row: NodeRow, name: str) -> Sourc
 
     if name == "failures" and not is_terminal(sys.stdout):
         return Source(received=0.0)  # a script gets only the failures in the node's page
-    query = Query(nodes=(row.id,), all=name == "services", brief=name in ("patches", "images"))
     try:
         if row.present:
             target = await resolver.via_own_mesh(await resolver.resolve(row.id))
             client = target.client
         else:
             client = await resolver.primary_client()
-        if name == "failures":
-            listing: Listing[Any] = await fetch_failure_history(client, query)
-        else:
-            listing = await client.fetch(LISTS[name], query)
+        listing = await fetch_host_list(client, row.id, name)
     except LinkClosed:
         raise
     except QuarterdeckError as error:
