@@ -101,9 +101,8 @@ async def _read_manager(prefix: str, bus: Bus) -> Report[ListedTimer]:
         async with asyncio.timeout(READ_TIMEOUT_S), open_systemd(bus) as manager:
             units = await manager.services(suffixes=(".timer",))
             # systemd unloads a timer that is stopped and disabled.
-            files = await manager.unit_files(".timer")
-            disabled = {path.name for path, state in files.items() if state == "disabled"}
-            for name in sorted(disabled - {unit.name for unit in units}):
+            files = await manager.unit_files(".timer", without=(unit.name for unit in units))
+            for name in sorted({path.name for path, state in files.items() if state == "disabled"}):
                 if not name.endswith("@.timer") and (unit := await manager.unit(name)).load == "loaded":
                     units.append(unit)
             shown = [

@@ -11,7 +11,7 @@ import contextlib
 import logging
 import os
 import re
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from functools import cache
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
@@ -44,6 +44,8 @@ CONNECT_TIMEOUT_S = 3.0
 CONCURRENT_CALLS_MAX = 64
 """Limit of concurrent calls per D-Bus connection. More can fill the socket, which dbus-fast treats as a disconnect."""
 CALL_TIMEOUT_S = 10.0
+PATTERNS_PER_CALL = 1000
+"""The time that systemd needs to read a list of patterns grows quadratically."""
 PODMAN_CHECK = re.compile(r"[0-9a-f]{64}(-startup)?(-[0-9a-f]+)?\.service")
 """Names of the units that run the health checks of Podman's containers."""
 REFUSAL_CODES = {
@@ -137,6 +139,26 @@ class UnitRow(NamedTuple):
     path: str
 
 
+def patterns_except(stems: Iterable[str], suffix: str) -> list[str]:
+    """Returns glob patterns for all unit names that end in `suffix`, except the `stems`. systemd has no negation.
+
+    For the stem `ab`, they are `[!a]*`, `a`, `a[!b]*` and `ab?*`, each followed by the suffix.
+    """
+    excluded = set(stems)
+    next_letters: dict[str, set[str]] = {"": set()}
+    for stem in excluded:
+        for length in range(len(stem) + 1):
+            next_letters.setdefault(stem[:length], set()).update(stem[length : length + 1])
+    patterns = []
+    for prefix, letters in next_letters.items():
+        if prefix and prefix not in excluded:
+            patterns.append(prefix + suffix)
+        # A hyphen sorts before all other characters of unit names, so it never forms a range.
+        other_letter = f"[!{''.join(sorted(letters))}]" if letters else "?"
+        patterns.append(f"{prefix}{other_letter}*{suffix}")
+    return patterns
+
+
 class SystemdConnection:
     """Open D-Bus connection to a systemd instance, as created by `connect` or `open_systemd`."""
 
@@ -204,10 +226,19 @@ class SystemdConnection:
         load, active, sub = await self.get_all(path, "Unit.LoadState", "Unit.ActiveState", "Unit.SubState")
         return UnitRow(name, load, active, sub, path)
 
-    async def unit_files(self, suffix: str = SUFFIX) -> dict[Path, str]:
-        """Lists the files of all installed units of one type, with their state: `enabled`, `disabled`, …"""
-        (listed,) = await self.call(ROOT, MANAGER, "ListUnitFilesByPatterns", "asas", [], [f"*{suffix}"])
-        return {Path(path): state for path, state in listed}
+    async def unit_files(self, suffix: str = SUFFIX, *, without: Iterable[str]) -> dict[Path, str]:
+        """Lists the files of the installed units of one type, with their state: `enabled`, `disabled`, …
+
+        Pass the units whose state isn't needed in `without`. systemd searches all of its folders for each file that it
+        lists, which blocks it for seconds on a host with hundreds of units.
+        """
+        patterns = patterns_except((name.removesuffix(suffix) for name in without), suffix)
+        files = {}
+        for start in range(0, len(patterns), PATTERNS_PER_CALL):
+            some = patterns[start : start + PATTERNS_PER_CALL]
+            (listed,) = await self.call(ROOT, MANAGER, "ListUnitFilesByPatterns", "asas", [], some)
+            files |= {Path(path): state for path, state in listed}
+        return files
 
     async def load_unit(self, name: str) -> str:
         """Loads a unit if necessary, and returns its D-Bus object path. Even a nonexistent unit gets a path."""

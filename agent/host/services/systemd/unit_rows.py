@@ -200,7 +200,9 @@ async def with_installed_services(
     manager: SystemdConnection, rows: list[Service], loaded: Mapping[str, UnitRow]
 ) -> list[Service]:
     """Returns `rows` plus a row for each other installed service, all with their aliases."""
-    unit_files = await manager.unit_files()
+    unit_files = await manager.unit_files(
+        without=(unit.name for unit in loaded.values() if _has_own_file(unit))
+    )
     paths = {path: state for path, state in unit_files.items() if not _is_masked_by_package(path, state)}
     files = {path.name: state for path, state in paths.items()}
     aliases = await _read_aliases(paths)
@@ -208,10 +210,15 @@ async def with_installed_services(
     names = {name for name in (*loaded, *files) if not name.endswith("@.service")}  # without templates
     inactive = names.difference(row.name for row in rows)
     inactive_rows = await asyncio.gather(
-        *(_inactive_row(manager, name, _file_state(name, files), loaded.get(name)) for name in inactive)
+        *(_inactive_row(manager, name, files, loaded.get(name)) for name in inactive)
     )
     rows = rows + [row for row in inactive_rows if row is not None]
     return [replace(row, aliases=aliases.get(row.name, ())) for row in rows]
+
+
+def _has_own_file(unit: UnitRow) -> bool:
+    """Returns False for a masked or broken unit, and for an instance of a template."""
+    return unit.load == "loaded" and "@" not in unit.name
 
 
 def _is_masked_by_package(path: Path, file_state: str) -> bool:
@@ -236,9 +243,13 @@ def _file_state(name: str, files: Mapping[str, str]) -> str:
 
 
 async def _inactive_row(
-    manager: SystemdConnection, name: str, file_state: str, unit: UnitRow | None
+    manager: SystemdConnection, name: str, files: Mapping[str, str], unit: UnitRow | None
 ) -> Service | None:
     """Describes a service that isn't running. Returns None for an alias, and for a static unit without a timer."""
+    file_state = _file_state(name, files)
+    if unit is not None and _has_own_file(unit):
+        with log_and_ignore(logger, "reading the state of a unit file", Refused):
+            (file_state,) = await manager.get_all(unit.path, "Unit.UnitFileState")
     if file_state not in LISTED_STATES:
         return None
     row = Service(name=name, kind="unit", state="stopped", enabled=file_state == "enabled")

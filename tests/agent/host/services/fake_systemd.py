@@ -7,7 +7,7 @@ import contextlib
 import signal
 import subprocess
 from collections.abc import AsyncIterator
-from fnmatch import fnmatch
+from fnmatch import fnmatch, fnmatchcase
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -174,7 +174,7 @@ class FakeSystemd:
                 [
                     [u["FragmentPath"], u["UnitFileState"]]
                     for n, u in self.units.items()
-                    if n.endswith(body[1][0].removeprefix("*"))
+                    if any(fnmatchcase(n, pattern) for pattern in body[1])
                 ]
             ]
         return "", []

@@ -70,7 +70,7 @@ def test_full_list_has_jobs_and_startable_units_with_their_state_after_a_boot(
                 UnitFileState=state,
                 FragmentPath=f"/etc/systemd/system/{state}.service",
             )
-        there.add("hwclock.service", "inactive", UnitFileState="masked")  # by its package
+        there.add("hwclock.service", "inactive", LoadState="masked", UnitFileState="masked")  # by its package
         (socket_folder / "mysql.service").symlink_to(socket_folder / "enabled.service")
         there.units["alias.service"]["FragmentPath"] = str(socket_folder / "mysql.service")
         there.add("by-target.service", "active", UnitFileState="static", WantedBy=["multi-user.target"])

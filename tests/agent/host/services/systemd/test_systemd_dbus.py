@@ -4,15 +4,42 @@ import asyncio
 import os
 import signal
 import socket
+from fnmatch import fnmatchcase
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
-from agent.host.services.systemd.systemd_dbus import find_buses, open_systemd
+from agent.host.services.systemd.systemd_dbus import find_buses, open_systemd, patterns_except
 from discovery.errors import Unreachable
 from tests.agent.programs.test_adoption import run_scenario
 from tests.needs import needs
 
 pytestmark = pytest.mark.real_time
+STEMS = st.sets(st.text("ab-.@\\:_1", min_size=1, max_size=4))
+
+
+@given(STEMS, STEMS)
+def test_patterns_match_every_unit_except_the_given_ones(excluded, others):
+    patterns = patterns_except(excluded, ".service")
+    for stem in (
+        excluded | others | {stem[:-1] or "a" for stem in excluded} | {f"{stem}a" for stem in excluded}
+    ):
+        assert any(fnmatchcase(f"{stem}.service", each) for each in patterns) == (stem not in excluded)
+        assert not any(fnmatchcase(f"{stem}.timer", each) for each in patterns)
+
+
+@needs("dbus-daemon")
+def test_unit_files_leave_out_any_number_of_units(socket_folder, monkeypatch):
+    async def scenario(there):
+        for name in ("web.service", "web-2.service", "db.service", "web.timer"):
+            there.add(name)
+        known = ["web.service", *(f"{number}-worker.service" for number in range(100))]
+        async with open_systemd((await find_buses())[0]) as manager:
+            files = await manager.unit_files(without=known)
+        assert {path.name for path in files} == {"web-2.service", "db.service"}
+
+    run_scenario(socket_folder, monkeypatch, scenario)
 
 
 @needs("dbus-daemon")
