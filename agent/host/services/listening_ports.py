@@ -103,8 +103,10 @@ class ListeningPorts:
 
     def held_by(self, pid: int) -> list[ListeningSocket]:
         """Returns the listening sockets that a process has open."""
-        sockets = self._namespace_sockets(self._proc / str(pid))
-        return [sockets[link] for link in _read_links(self._proc / f"{pid}/fd") if link in sockets]
+        links = _socket_links(self._proc, pid)
+        # Reading a namespace's tables takes milliseconds, even if they are empty.
+        sockets = self._namespace_sockets(self._proc / str(pid)) if links else {}
+        return [sockets[link] for link in links if link in sockets]
 
     def program(self, pid: int) -> str:
         return _read(self._proc / f"{pid}/comm")
@@ -177,7 +179,7 @@ class PortOwners:
         for pid, name in services.items():
             if not name:
                 continue
-            for link in sockets.keys() & _read_links(self._proc / f"{pid}/fd"):
+            for link in sockets.keys() & _socket_links(self._proc, pid):
                 if _read(self._proc / f"{pid}/comm") not in PROXIES:
                     owners.setdefault(sockets[link], set()).add(name)
         self._owners = {port: names for port, names in self._owners.items() if port in self.wanted} | owners
@@ -216,16 +218,18 @@ def _parse_address(digits: str) -> str:
     return str(getattr(address, "ipv4_mapped", None) or address)
 
 
-def _read_links(folder: Path) -> list[str]:
+def _socket_links(proc: Path, pid: int) -> list[str]:
+    """Returns `socket:[INODE]` for each socket that a process has open. Avoids `Path`, which would triple the time."""
     try:
-        return [_read_link(path) for path in folder.iterdir()]
+        with os.scandir(f"{proc}/{pid}/fd") as entries:
+            return [link for link in map(_read_link, entries) if link.startswith("socket:")]
     except OSError:
         return []
 
 
-def _read_link(path: Path) -> str:
+def _read_link(path: os.PathLike[str]) -> str:
     try:
-        return os.fspath(path.readlink())
+        return os.readlink(path)  # noqa: PTH115
     except OSError:
         return ""
 
