@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from agent.host.services.host_services import HostServices
 from agent.host.services.service import FoundService
 from agent.host.services.service_lookup import UnknownService
+from agent.host.services.systemd.unit_control import has_failed_reload
 from agent.mesh.access.op_interfaces import ApplyResult
 from agent.operations.handlers.daemon_handlers import DaemonHandlers
 from agent.operations.handlers.op_handlers import Handler
@@ -99,10 +100,7 @@ class ServiceHandlers:
 
         The unit still runs with its old configuration, and only a reload tests the one on disk without an outage.
         """
-        if op.verb != "restart" or service.kind != "unit":
-            return
-        report = await self.services.observe(every=True, names=[service.name], usage=False)
-        if not any(row.reload_failed for row in report.rows):
+        if op.verb != "restart" or service.kind != "unit" or not await has_failed_reload(service.name):
             return
         try:
             result, _, reason = await self.services.control("reload", service)

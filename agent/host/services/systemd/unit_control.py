@@ -90,6 +90,19 @@ async def find_unit(name: str) -> tuple[Bus, str] | None:
     return None
 
 
+async def has_failed_reload(name: str) -> bool:
+    """Returns True if a service runs, and its last reload has failed."""
+    found_unit = await find_unit(name) if name.endswith(SUFFIX) else None
+    if found_unit is None:
+        return False
+    bus, _ = found_unit
+    async with open_systemd(bus) as manager:
+        path = await manager.load_unit(name)
+        return await _read_state(manager, path) == "running" and bool(
+            await reload_failure(manager, name, path)
+        )
+
+
 async def check_controllable(verb: str, name: str, own_unit: str | None, node: str) -> Bus:
     """Checks that this agent may apply a command to a unit, and returns the unit's bus.
 
