@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Sequence
 
-from agent.host.services.process_table import Process
 from agent.patches.manager import check_output, run
 from agent.patches.package_state import ForecastRequest
 from agent.patches.replaced_code import decide_restarts, loaded_files, processes_by_unit, stale_pids
@@ -25,8 +24,18 @@ def forecast_restarts(request: ForecastRequest) -> list[PlannedRestart]:
     other_files = _package_files(
         request.manager, [each.name for each in request.packages if not each.security]
     )
-    affected = _affected_pids(members, fixed_files | other_files)
-    affected_by_fixes = _affected_pids(members, fixed_files)
+    affected: dict[str, set[int]] = {}
+    affected_by_fixes = set()
+    for unit, processes in members.items():
+        stale = set(stale_pids(processes))
+        for process in processes:
+            with contextlib.suppress(OSError):  # the process has exited
+                files = loaded_files(process)
+                needs_fix = process.pid in stale or not files.isdisjoint(fixed_files)
+                if needs_fix:
+                    affected_by_fixes.add(unit)
+                if needs_fix or not files.isdisjoint(other_files):
+                    affected.setdefault(unit, set()).add(process.pid)
     reasons = decide_restarts(affected, members, request.never)
     return [PlannedRestart(unit, unit in affected_by_fixes, reason) for unit, reason in reasons.items()]
 
@@ -50,17 +59,3 @@ def _with_architecture(packages: Sequence[str]) -> list[str]:
     rows = check_output("dpkg-query", result, ("dpkg-query:",)).splitlines()
     # n: not installed; c: only the configuration is left.
     return [row[3:] for row in rows if row[1:2] not in "nc"]
-
-
-def _affected_pids(members: Mapping[str, Sequence[Process]], files: Collection[str]) -> dict[str, set[int]]:
-    """Returns, by unit, the pids that already run replaced code or have loaded any of `files`."""
-    affected = {}
-    for unit, processes in members.items():
-        pids = set(stale_pids(processes))
-        for process in processes:
-            with contextlib.suppress(OSError):  # the process has exited
-                if any(file in files for file in loaded_files(process)):
-                    pids.add(process.pid)
-        if pids:
-            affected[unit] = pids
-    return affected
