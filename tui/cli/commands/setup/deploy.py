@@ -181,6 +181,10 @@ async def _deploy(scope: Scope, hosts: Sequence[str], settings: dict[str, Any], 
     Inspects the hosts, plans each installation, asks for confirmation, and installs. Each host has a task object that
     records its result. A host that fails a step is left out of the later steps, while the others continue.
     """
+    tasks = host_tasks(hosts)
+    _check_usage(scope, settings, len(tasks))
+    print_notice(f"connecting to {some_names(task.row['host'] for task in tasks)}")  # before the slow imports
+
     from agent.mesh.admission.genesis_file import first_operators
     from tui.deploy.admissions import Admissions
     from tui.deploy.forecasts.access_warnings import check_access, warn_of_former_keys
@@ -196,9 +200,6 @@ async def _deploy(scope: Scope, hosts: Sequence[str], settings: dict[str, Any], 
     from tui.deploy.rename import rename, warn_of_old_name
     from tui.deploy.secrets_forecast import forecast_secrets
 
-    tasks = host_tasks(hosts)
-    _check_usage(scope, settings, len(tasks))
-    print_notice(f"connecting to {some_names([task.row['host'] for task in tasks])}")
     async with AsyncExitStack() as stack:
         inspected = await inspect_hosts(scope, tasks, stack)
         if not inspected:
