@@ -55,6 +55,8 @@ SUBJECTS = (
     "light",
     "footprint",
     "unit_cpu",
+    "deploy",
+    "features",
     "restart",
     "commands",
     "bulk",
