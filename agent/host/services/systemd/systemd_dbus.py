@@ -233,7 +233,7 @@ class SystemdConnection:
         lists, which blocks it for seconds on a host with hundreds of units.
         """
         patterns = patterns_except((name.removesuffix(suffix) for name in without), suffix)
-        files = {}
+        files: dict[Path, str] = {}
         for start in range(0, len(patterns), PATTERNS_PER_CALL):
             some = patterns[start : start + PATTERNS_PER_CALL]
             (listed,) = await self.call(ROOT, MANAGER, "ListUnitFilesByPatterns", "asas", [], some)

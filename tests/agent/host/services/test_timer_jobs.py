@@ -73,6 +73,7 @@ def test_full_list_has_jobs_and_startable_units_with_their_state_after_a_boot(
         there.add("hwclock.service", "inactive", LoadState="masked", UnitFileState="masked")  # by its package
         (socket_folder / "mysql.service").symlink_to(socket_folder / "enabled.service")
         there.units["alias.service"]["FragmentPath"] = str(socket_folder / "mysql.service")
+        there.unloaded.add("alias.service")  # systemd lists a unit only by its main name
         there.add("by-target.service", "active", UnitFileState="static", WantedBy=["multi-user.target"])
         there.add("sysv.service", "inactive", UnitFileState="generated", WantedBy=["multi-user.target"])
         there.add("backup.service", "inactive", UnitFileState="static", TriggeredBy=["backup.timer"])
