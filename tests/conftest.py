@@ -50,6 +50,9 @@ os.environ |= {
     "XDG_RUNTIME_DIR": "/proc/nonexistent",  # a browser that root starts would create any other folder
 }
 
+# A command under test leaves no background process, unless the test asks for one.
+os.environ["QD_PERSIST"] = "0"
+
 # `make coverage` measures the workers and the forks of tests/fleet/preloaded.py. Other children start without coverage.py,
 # because tests assert their imports, memory and environment.
 if "PYTEST_XDIST_WORKER" in os.environ and "COVERAGE_PROCESS_CONFIG" in os.environ:

@@ -6,11 +6,21 @@ import fcntl
 import os
 import signal
 import threading
-from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager, redirect_stderr, redirect_stdout
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import (
+    AbstractContextManager,
+    ExitStack,
+    contextmanager,
+    nullcontext,
+    redirect_stderr,
+    redirect_stdout,
+)
 from dataclasses import dataclass
 
 import click
+
+terminal_access: Callable[[], AbstractContextManager[None]] = nullcontext
+"""Waits until the user's job is in the foreground. Only a fork of the background process needs that."""
 
 
 @dataclass(frozen=True)
@@ -37,6 +47,7 @@ def dialogue() -> Iterator[None]:
             stack.enter_context(redirect_stdout(terminal))
             stack.enter_context(redirect_stderr(terminal))
         stack.enter_context(_interruptible())
+        stack.enter_context(terminal_access())
         yield
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import copy
 import logging
 import os
 import re
@@ -29,6 +30,7 @@ from discovery.links.ssh_channel import (
     Key,
     key_line,
     reason_of,
+    sign_with,
     signing_pair,
     to_asyncssh_key,
 )
@@ -137,7 +139,7 @@ async def wait_for_touch(signing: Awaitable[bytes], key_name: str, on_touch_need
         notice.cancel()
 
 
-def _key_name(key: Key) -> str:
+def name_of_key(key: Key) -> str:
     """Returns the comment of a key, or else its fingerprint."""
     pair = asyncssh.load_keypairs([key])[0]
     return clean(pair.get_comment() or fingerprint(pair.public_data))
@@ -147,12 +149,12 @@ def _with_time_for_touch(
     key: Key, timeout: asyncio.Timeout, client: _HostKeyClient, on_touch_needed: OnTouchNeeded
 ) -> asyncssh.SSHKeyPair:
     """Wraps `key` so that `timeout` is paused during signing, when a hardware key may wait for a touch."""
-    pair: Any = signing_pair(key)
-    sign_async = getattr(pair, "sign_async", None)
+    signer = signing_pair(key)
+    pair: Any = copy.copy(signer)
 
     async def sign(data: bytes) -> bytes:
-        signing = sign_async(data) if sign_async else asyncio.to_thread(pair.sign, data)
-        key_name = _key_name(pair)
+        signing = sign_with(signer, data)
+        key_name = name_of_key(pair)
         try:
             with paused_timeout(timeout):
                 return await wait_for_touch(signing, key_name, on_touch_needed)
@@ -382,14 +384,12 @@ def _dial_error(error: Exception, peer: str, client: _HostKeyClient, keys: Seque
         case asyncssh.PermissionDenied() if client.refusal is not None:
             return Refused(client.refusal.code, f"{peer}: {client.refusal.sentence} ({client.refusal.code})")
         case asyncssh.PermissionDenied():
-            key_names = some_names([_key_name(key) for key in keys])
+            key_names = some_names([name_of_key(key) for key in keys])
             return Refused("login", f"{peer} does not accept the key used for this login ({key_names})")
         case asyncssh.DisconnectError(code=asyncssh.DISC_TOO_MANY_CONNECTIONS):
             return Refused("busy", f"{peer} is not accepting more connections")
         case asyncssh.ConnectionLost() | ConnectionResetError() | BrokenPipeError():
             return Unreachable(f"{peer}: closed the connection during the login")
-        case ConnectionRefusedError():
-            return Unreachable(f"{peer}: connection refused")
         case asyncssh.ChannelOpenError():
             return Refused(
                 "login",
@@ -400,5 +400,12 @@ def _dial_error(error: Exception, peer: str, client: _HostKeyClient, keys: Seque
                 f"{peer} did not respond as a Quarterdeck node: {clean(reason_of(error)[:ERROR_TEXT_MAX])}"
             )
         case _:
-            reason = error.strerror if isinstance(error, OSError) and error.strerror else error
-            return Unreachable(f"{peer}: {reason}")
+            return connect_error(error, peer)
+
+
+def connect_error(error: Exception, peer: str) -> Unreachable:
+    """Translates the exception of a failed TCP connection."""
+    if isinstance(error, ConnectionRefusedError):
+        return Unreachable(f"{peer}: connection refused")
+    reason = error.strerror if isinstance(error, OSError) and error.strerror else error
+    return Unreachable(f"{peer}: {reason}")

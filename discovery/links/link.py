@@ -94,6 +94,8 @@ class Link:
         self.close_reason = ""
         self.access_request: asyncio.Task[object] | None = None
         """The task that serves the peer's latest change of access. It may finish even if it revokes the peer's key."""
+        self.on_frame: Callable[[bytes], None] | None = None
+        """If set, receives each frame undecoded, instead of this link. `forward` sends such a frame on another link."""
         self._wire = wire
         self._limits = limits
         self._splitter = FrameSplitter(limits.max_frame_bytes)
@@ -152,6 +154,14 @@ class Link:
             asyncio.get_running_loop().call_soon(callback)
         else:
             self._on_close.append(callback)
+
+    def redirect(self, login: Login, addr: Addr, first_id: int) -> None:
+        """Continues with the process to which the peer now forwards all frames. Requests are numbered from `first_id`."""
+        self.login = login
+        self.addr = addr
+        self.methods = {}
+        self._ids = itertools.count(first_id)
+        self._round_trip = RoundTrip()
 
     # --- calls to the peer
 
@@ -329,7 +339,10 @@ class Link:
         self.received_bytes += len(data)
         try:
             for frame in self._splitter.feed(data):
-                self._dispatch(decode(frame), LENGTH_BYTES + len(frame))
+                if self.on_frame is None:
+                    self._dispatch(decode(frame), LENGTH_BYTES + len(frame))
+                else:
+                    self.on_frame(frame)
                 if self.closed:
                     return
         except BadFrame as error:
@@ -533,10 +546,13 @@ class Link:
             )
         return encoded
 
+    def forward(self, frame: bytes) -> None:
+        self._write(len(frame).to_bytes(LENGTH_BYTES, "big") + frame)
+
     def _send(self, kind: Kind, call_id: int, body: object) -> None:
         self._write(encode(kind, call_id, body=body))
 
-    def _write(self, frame: bytearray) -> None:
+    def _write(self, frame: bytes | bytearray) -> None:
         if self.closed:
             return
         self._wire.write(frame)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import contextlib
 import copy
@@ -79,6 +80,13 @@ def signing_pair(key: Key) -> asyncssh.SSHKeyPair:
         pair.sig_algorithms = [RSA_ALGORITHM]
         pair.set_sig_algorithm(RSA_ALGORITHM)
     return pair
+
+
+async def sign_with(pair: asyncssh.SSHKeyPair, data: bytes) -> bytes:
+    """Returns the SSH signature blob of `data`. Uses a thread, because a hardware token blocks until it is touched."""
+    if hasattr(pair, "sign_async"):
+        return bytes(await pair.sign_async(data))
+    return await asyncio.to_thread(pair.sign, data)
 
 
 def key_line(blob: bytes) -> str:

@@ -198,6 +198,7 @@ class Fleet:
             "HOME": str(home),
             "NO_COLOR": "1",
             "QD_NO_MDNS": "1",
+            "QD_PERSIST": "0",
             **NO_SOURCES,
             **env,
         }

@@ -11,6 +11,20 @@ from agent.system.runtime.startup_interrupt import StartupInterrupt
 GC_THRESHOLD = 100_000
 """Allocations that trigger a garbage collection. A command's imports need fewer, so a short command never collects."""
 
+LEADING_OPTIONS = {
+    "--home": True,
+    "--mesh": True,
+    "--via": True,
+    "--operator-key": True,
+    "--attach": True,
+    "--json": False,
+    "--read-only": False,
+    "--plain": False,
+}
+"""Options that may precede the command name, mapped to True if the option takes a value."""
+
+VERBOSE_FLAGS = ("-v", "--verbose")
+
 
 def main(argv: list[str] | None = None) -> int:
     """Runs `qd` and returns its exit status."""

@@ -11,6 +11,7 @@ from typing import Any
 import click
 
 from agent.system.runtime.log_setup import enable_verbose_log
+from tui.cli import LEADING_OPTIONS, VERBOSE_FLAGS
 from tui.cli.run_command import run_command
 from tui.exit_codes import USAGE, Fail
 
@@ -162,19 +163,6 @@ EVERYDAY: dict[str, tuple[str, ...]] = {
 """The commands in `qd --help`, which has to fit on 45 lines."""
 
 LOCATOR_MARKS = ":><="
-LEADING_OPTIONS = {
-    "--home": True,
-    "--mesh": True,
-    "--via": True,
-    "--operator-key": True,
-    "--attach": True,
-    "--json": False,
-    "--read-only": False,
-    "--plain": False,
-}
-"""Options that may precede the command name, mapped to True if the option takes a value."""
-
-VERBOSE_FLAGS = ("-v", "--verbose")
 
 
 def load_command(name: str) -> click.Command:

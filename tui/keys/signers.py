@@ -45,6 +45,7 @@ from discovery.links import (
     signing_pair,
     wait_for_touch,
 )
+from discovery.links.ssh_channel import sign_with
 from discovery.rpc import Method, Request, Response
 from discovery.wording import install_advice
 from tui.keys.key_files import load_key_pair, read_public, without_prompts
@@ -162,18 +163,12 @@ class KeySigner:
         pair = self._pair
         _require_token_support(pair, self.label)
         try:
-            signing = self._signature(sshsig.signed_data(message, namespace))
+            signing = sign_with(pair, sshsig.signed_data(message, namespace))
             signature = await wait_for_touch(signing, self.label, self.on_touch_needed)
         except (OSError, ValueError, asyncssh.Error) as error:
             reason = str(error) or "it was not touched"
             raise Refused("signing", f"{self.label}: signing failed: {reason}") from error
         return sshsig.armor(pair.public_data, namespace, signature)
-
-    async def _signature(self, data: bytes) -> bytes:
-        """Returns the SSH signature blob of `data`. Uses a thread, because a hardware token blocks until it is touched."""
-        if hasattr(self._pair, "sign_async"):
-            return bytes(await self._pair.sign_async(data))
-        return bytes(await asyncio.to_thread(self._pair.sign, data))
 
 
 async def choose_signer(signer: Any, client: RequestClient, target: str, verb: str) -> Any:

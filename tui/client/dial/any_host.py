@@ -8,8 +8,10 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -17,13 +19,14 @@ from agent.protocol.api.nodes import HELLO, Hello
 from agent.protocol.lists.nodes import ListedNode
 from agent.system.home import Home
 from discovery.error_log import log_and_ignore
-from discovery.errors import QuarterdeckError, Refused, Unreachable
+from discovery.errors import LinkClosed, QuarterdeckError, Refused, Unreachable
 from discovery.identity import Identity
 from discovery.links import Link
 from discovery.rpc import Empty
 from discovery.wording import some_names, with_advice
 from tui.client.all_nodes import list_all_nodes
 from tui.client.client import Client
+from tui.client.dial import held_links
 from tui.client.dial.reconnect import optional_request
 from tui.client.dial.routes import (
     Attempt,
@@ -34,7 +37,6 @@ from tui.client.dial.routes import (
     open_fastest_route,
     race_routes,
     routes_to,
-    say_hello,
 )
 from tui.client.dial.stored_access import NodeRemoved, Origin, stored_summary
 from tui.client.dial.verified_client import VerifiedClient
@@ -50,6 +52,9 @@ RELAY_KEEPALIVE_S = 45.0
 NODE_LIST_TIMEOUT_S = 2.0
 VERIFY_TIMEOUT_S = 8.0
 """Limit of a verification during a connection attempt, so that a stalled host doesn't make its mesh look unreachable."""
+
+NodeList = tuple[list[ListedNode], list[str]]
+"""An agent's nodes, and the ids of forgotten and locked-out nodes."""
 
 
 class HostsUnreachable(Unreachable):
@@ -85,6 +90,19 @@ class HostClient(VerifiedClient):
         return await opened.log_in(keys, username)
 
 
+@dataclass(frozen=True)
+class _Reused:
+    """An open route on which an earlier command has logged in."""
+
+    route: Route
+    link: Link
+    hello: Hello
+    node_list: NodeList | None
+
+    async def attach(self, keys: Sequence[Any]) -> tuple[Link, Hello]:
+        return self.link, self.hello
+
+
 async def attach_any(
     home: Home,
     hosts: Sequence[KnownHost],
@@ -111,13 +129,16 @@ async def attach_any(
     keys = await login_keys(home, operator_key)
     routes = routes_to(_trusted_first(home, hosts))
     failures: dict[Route, QuarterdeckError] = {}
+    reused = await _reuse_connection(home, routes, keys)
     while True:
         remaining = [route for route in routes if route not in failures]
         try:
-            opened = await _open_route_or_relay(remaining, relay, hosts, failures)
+            opened = reused or await _open_route_or_relay(remaining, relay, hosts, failures)
         except Unreachable:
             logger.debug("no route is left to try; %d have failed", len(failures))
             break
+        node_list = reused.node_list if reused else None
+        reused = None
 
         on_greeting()
         route = opened.route
@@ -125,15 +146,15 @@ async def attach_any(
             relay = None  # like any other route, the relay gets only one login attempt
         logger.debug("host %s: logging in via %s", route.host.name, route.text)
         try:
-            link = await opened.log_in(keys, "op")
-            client = HostClient(link, await say_hello(link), route, home, operator_key, origin)
+            link, hello = await opened.attach(keys)
+            client = HostClient(link, hello, route, home, operator_key, origin)
             if not meshes or client.mesh in meshes:
                 if not for_upgrade:
                     await client.require_supported()
                 await _verify_mesh(home, client)
                 await client.catch_up()
                 if not has_partial_view:
-                    await _store_known_hosts(home, client, _responding_host(client))
+                    await _store_known_hosts(home, client, _responding_host(client), node_list)
                 return client
         except QuarterdeckError as error:
             if isinstance(error, Refused) and error.code == "signing":
@@ -145,6 +166,25 @@ async def attach_any(
         await client.close()
         failures[route] = Unreachable(f"{route.text}: a node of mesh {client.mesh} responds there")
     raise _connection_error(hosts, routes, failures, advice)
+
+
+async def _reuse_connection(home: Home, routes: Sequence[Route], keys: Sequence[Any]) -> _Reused | None:
+    """Returns an earlier command's connection to the preferred host, if that host still responds on it."""
+    for route in routes:
+        if route.host != routes[0].host:
+            continue
+        held = await held_links.borrow(route.text, route.host.id, keys, "op")
+        if held is None:
+            continue
+        # Both requests share one round trip.
+        client = Client(held.link, held.hello)
+        listing = _list_nodes(KnownHosts(home), client, replace(route.host, name=client.name))
+        try:
+            hello, node_list = await asyncio.gather(held.fresh_hello(), listing)
+        except LinkClosed:
+            return None
+        return None if hello is None else _Reused(route, held.link, hello, node_list)
+    return None
 
 
 async def _verify_mesh(home: Home, client: HostClient) -> None:
@@ -230,14 +270,16 @@ async def refresh_known_hosts(home: Home, client: VerifiedClient) -> None:
         await _store_known_hosts(home, client, replace(host, pub=client.link.login.pub))
 
 
-async def _store_known_hosts(home: Home, client: VerifiedClient, host: KnownHost) -> None:
+async def _store_known_hosts(
+    home: Home, client: VerifiedClient, host: KnownHost, node_list: NodeList | None = None
+) -> None:
     """Updates this machine's known hosts from the node list of `host`, the connected agent.
 
     Skipped if the list is slow or refused, or if the agent can't be verified. Raises NodeRemoved.
     """
     known = KnownHosts(home)
     try:
-        node_list = await _list_nodes(known, client, host)
+        node_list = node_list or await _list_nodes(known, client, host)
         if node_list is None:
             return
         rows, forgotten_ids = node_list
@@ -252,10 +294,8 @@ async def _store_known_hosts(home: Home, client: VerifiedClient, host: KnownHost
         raise
 
 
-async def _list_nodes(
-    known: KnownHosts, client: Client, host: KnownHost
-) -> tuple[list[ListedNode], list[str]] | None:
-    """Returns (the agent's nodes, ids of forgotten and locked-out nodes), or None if the agent is slow or refuses.
+async def _list_nodes(known: KnownHosts, client: Client, host: KnownHost) -> NodeList | None:
+    """Returns the agent's node list, or None if the agent is slow or refuses.
 
     The ids are requested only if the agent lists none of the other known hosts.
     """

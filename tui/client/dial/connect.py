@@ -6,8 +6,10 @@ Local agents are found by their run files, without a network request. The host k
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import logging
+import socket
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +17,9 @@ from agent.protocol.api.nodes import HELLO, Hello
 from agent.system.home import Home, RunEntry, read_identity
 from discovery.error_log import log_and_continue
 from discovery.errors import Refused, Unreachable
+from discovery.identity import id_text, node_id
 from discovery.links import Link, dial
+from discovery.links.dialer import connect_error, connect_tcp
 from discovery.member import Addr, addr_text
 from discovery.rpc import Empty
 from discovery.sshkey import pub_fingerprint
@@ -118,7 +122,16 @@ async def _open(
     addr: Addr, keys: Any, user: str, pub: bytes | None, timeout_s: float, *, is_local: bool
 ) -> tuple[Link, Hello]:
     """Connects, logs in and calls `hello`, each within `timeout_s`. Waiting for a hardware key isn't counted."""
+    from tui.client.dial import held_links
     from tui.keys.signers import prompt_for_touch
+
+    route = addr_text(addr)
+    held = await held_links.borrow(route, "" if pub is None else id_text(node_id(pub)), keys, user)
+    if held is not None and (hello := await held.fresh_hello()):
+        return held.link, hello
+    if held_links.holder is not None:
+        sock = await _connect(addr, timeout_s)
+        return await held_links.log_in(sock, route, addr, keys, user, pub, timeout_s)
 
     link = await dial(
         addr,
@@ -135,3 +148,13 @@ async def _open(
         with log_and_continue(logger, "closing the link"):  # the caller needs the original error
             await link.close()
         raise
+
+
+async def _connect(addr: Addr, timeout_s: float) -> socket.socket:
+    try:
+        async with asyncio.timeout(timeout_s):
+            return await connect_tcp(asyncio.get_running_loop(), addr)
+    except TimeoutError as error:
+        raise Unreachable(f"{addr_text(addr)}: no response within {timeout_s:g} s") from error
+    except OSError as error:
+        raise connect_error(error, addr_text(addr)) from error

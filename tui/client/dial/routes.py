@@ -23,6 +23,7 @@ from discovery.links import Link, dial
 from discovery.links.dialer import connect_tcp
 from discovery.member import Addr, addr_text
 from discovery.rpc import Empty
+from tui.client.dial import held_links
 from tui.keys.known_hosts import KnownHost
 from tui.keys.signers import prompt_for_touch
 
@@ -68,6 +69,11 @@ class Route:
             return f"ssh {self.host.login.to}"
         return addr_text(self.addr or ("", 0))
 
+    @property
+    def peer(self) -> Addr:
+        """The agent's address, for messages."""
+        return self.addr or (self.host.name, self.host.addrs[0][1])
+
     async def open(self) -> OpenRoute:
         """Connects over this route and waits for the agent's greeting, without logging in. Raises Unreachable."""
         if self.addr is not None:
@@ -104,13 +110,12 @@ class OpenRoute:
 
         Raises Refused `host_key` if the peer isn't the expected node.
         """
-        host = self.route.host
         try:
             link = await dial(
-                self.route.addr or (host.name, host.addrs[0][1]),
+                self.route.peer,
                 identity=keys,
                 username=username,
-                expect_pub=host.pub,
+                expect_pub=self.route.host.pub,
                 timeout_s=LOGIN_TIMEOUT_S,
                 sock=self.sock,
                 on_touch_needed=prompt_for_touch,
@@ -120,10 +125,30 @@ class OpenRoute:
             self.release()
             raise
         link.on_close(self.release)
-        if link.login.pub is None or id_text(node_id(link.login.pub)) != host.id:
+        self._require_host(link)
+        return link
+
+    async def attach(self, keys: Sequence[Any]) -> tuple[Link, Hello]:
+        """Logs in as an operator and calls `hello`. Later commands may reuse this connection."""
+        route = self.route
+        if held_links.holder is None or route.relay is not None:  # a relay's tunnel ends with this process
+            link = await self.log_in(keys, "op")
+            return link, await say_hello(link)
+        try:
+            # After this, the ssh process ends when the background process closes the socket.
+            held = await held_links.log_in(
+                self.sock, route.text, route.peer, keys, "op", route.host.pub, LOGIN_TIMEOUT_S
+            )
+            self._require_host(held.link)
+        except BaseException:
+            self.release()
+            raise
+        return held
+
+    def _require_host(self, link: Link) -> None:
+        if link.login.pub is None or id_text(node_id(link.login.pub)) != self.route.host.id:
             link.abort()
             raise Refused("host_key", f"{self.route.text}: another node responds there")
-        return link
 
 
 async def say_hello(link: Link) -> Hello:
