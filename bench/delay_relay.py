@@ -14,8 +14,8 @@ ROUND_TRIP_S = 0.1
 
 
 @contextlib.contextmanager
-def delay_relay(port: int) -> Iterator[int]:
-    """Yields a port on 127.0.0.1 that leads to `port`, with a round trip of `ROUND_TRIP_S`."""
+def delay_relay(port: int, listen: tuple[str, int] = ("127.0.0.1", 0)) -> Iterator[int]:
+    """Yields the port of `listen`, which leads to `port`, with a round trip of `ROUND_TRIP_S`."""
 
     class Relay(socketserver.BaseRequestHandler):
         def handle(self) -> None:
@@ -26,7 +26,7 @@ def delay_relay(port: int) -> Iterator[int]:
                 _forward(self.request, far)
                 back.join()
 
-    with socketserver.ThreadingTCPServer(("127.0.0.1", 0), Relay) as server:
+    with socketserver.ThreadingTCPServer(listen, Relay) as server:
         server.daemon_threads = True
         threading.Thread(target=server.serve_forever, daemon=True).start()
         try:

@@ -85,7 +85,8 @@ def _home_with_one_mesh(sites: Sites, fleet: Fleet) -> Home:
 
 def _run_status(home: Home, fleets: list[Fleet]) -> StatusRun:
     pids = [node.pid for fleet in fleets for node in fleet.nodes]
-    argv = [str(BIN / "qd"), "--home", str(home.root), "status"]
+    # The CPU time of a fork of the background process wouldn't count as this process's children's.
+    argv = ["env", "QD_PERSIST=0", str(BIN / "qd"), "--home", str(home.root), "status"]
     agents_before_s = sum(map(run_time_s, pids))
     command_before_s = _children_cpu_s()
     started_at = time.monotonic()
