@@ -106,7 +106,7 @@ def copies(race: Race, sshd: Sshd, folder: Path) -> Iterator[Figure]:
 def output(race: Race, sshd: Sshd, folder: Path) -> Iterator[Figure]:
     text = folder / "text"
     with text.open("w") as file:
-        file.writelines(f"{LINE.format(number)}\n" for number in range(10**6, 2 * 10**6))
+        file.writelines(f"{LINE.format(number)}\n" for number in range(10**7, 11 * 10**6))
     run: Words = ["run", "n00", "--via", "n00", "--yes", "--", "cat", text]
     yield from race.figures("100 MB of output", run, [*_ssh(sshd), sshd.destination, "cat", text], 2)
 
