@@ -83,13 +83,14 @@ class SeenLines:
 
         A new line may be older than the last one, because some of the files in a merged log have only whole seconds.
         """
-        if self._expected_repeats[at_ms, line]:
+        if self._expected_repeats.get((at_ms, line)):
             self._expected_repeats[at_ms, line] -= 1
             if at_ms is not None:
                 self._oldest_ms = None
             return False
-        line_ms = finite_number(at_ms)
-        if line_ms is not None and self._oldest_ms is not None and line_ms < self._oldest_ms:
-            return False
+        if self._oldest_ms is not None:
+            line_ms = finite_number(at_ms)
+            if line_ms is not None and line_ms < self._oldest_ms:
+                return False
         self._recent.append((at_ms, line))
         return True
