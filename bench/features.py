@@ -25,8 +25,9 @@ SHARE_OF_PEER = 0.5
 SHELL_FUNCTIONS = """\
 one() { ssh root@web-1 "$@"; }
 all() { ssh root@web-2 "$@" & one "$@"; wait; }
+worker() { one "pgrep -nP \\$(systemctl show -P MainPID workers-$N)"; }
 """
-"""`all` is parallel-ssh without its start-up time."""
+"""`all` is parallel-ssh without its start-up time. `worker` prints the pid of one of the input's processes."""
 JOURNAL = "all journalctl -n $N"
 COMMANDS = {
     # feature: (command, peer); $N is the size of the input
@@ -78,10 +79,7 @@ COMMANDS = {
         "one systemctl enable shop-1; one systemctl disable shop-1",
     ),
     "restart container": ("qd restart web-1/box-1", "one podman restart box-1"),
-    "stop process": (
-        "qd stop web-1/pid:$(one pgrep -nx sleep -P '$(pgrep -nx sh)')",
-        "one kill $(one pgrep -nx sleep -P '$(pgrep -nx sh)')",
-    ),
+    "stop process": ("qd stop web-1/pid:$(worker)", "one kill $(worker)"),
     "silence": ("qd silence --from 3h --for 1h web-2", "one touch silence"),
     "tag": ("qd tag web-2 run=$RANDOM", "one touch tag"),
     "maintenance": (
