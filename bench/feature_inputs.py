@@ -11,7 +11,7 @@ UNITS = """
 cd /etc/systemd/system
 for i in $(seq $N); do
   printf '[Service]\\nExecStart=/bin/sleep infinity\\nExecReload=/bin/true\\n' >shop-$i.service
-  printf '[Install]\\nWantedBy=multi-user.target\\n' >>shop-$i.service
+  printf '[Unit]\\nStartLimitIntervalSec=0\\n[Install]\\nWantedBy=multi-user.target\\n' >>shop-$i.service
   printf '[Service]\\nType=oneshot\\nExecStart=/bin/true\\n' >backup-$i.service
   printf '[Timer]\\nOnCalendar=*-02-29 03:%02d\\n' $((i % 60)) >backup-$i.timer
   echo "$((i % 60)) 4 29 2 * root /bin/true" >/etc/cron.d/report-$i
