@@ -198,11 +198,11 @@ async def run_to_end(
 
 
 @contextlib.asynccontextmanager
-async def open_output(argv: Sequence[str], line_max_bytes: int) -> AsyncIterator[list[asyncio.StreamReader]]:
+async def open_output(argv: Sequence[str], buffer_bytes: int) -> AsyncIterator[list[asyncio.StreamReader]]:
     """Runs a program until the `with` block ends, and yields [stdout, stderr]. Raises one of START_ERRORS."""
     loop = asyncio.get_running_loop()
     write_fds = []
-    readers = [asyncio.StreamReader(line_max_bytes) for _ in range(2)]
+    readers = [asyncio.StreamReader(buffer_bytes) for _ in range(2)]
     with contextlib.ExitStack() as parent_cleanup:
         with contextlib.ExitStack() as child_fds:
             for reader in readers:
