@@ -83,7 +83,7 @@ class Laptop(Machine):
             log = self.run("nodes", *words).stderr
             return REUSED in log and NEW_LOGIN not in log
 
-        wait_until(only_reuses, "a command that reuses its connections")
+        wait_until(only_reuses, "a command that reuses its connections", pause_factor=0)
         wait_until(lambda: len(self.processes()) == 1, "the fork's end")
         return self.processes()[0]
 
@@ -169,7 +169,19 @@ def test_first_command_leaves_its_connection_with_and_without_an_idle_cpu(laptop
         assert laptop.names("--via", "s") == ["s"]
         return REUSED in laptop.run("nodes", "--via", "s").stderr
 
-    wait_until(second_command_reuses, "a second command without a login")
+    wait_until(second_command_reuses, "a second command without a login", pause_factor=0)
+
+
+@pytest.mark.parametrize("words", [(), ("--json",), ("--via", "s"), ("--mesh", "beta")])
+def test_node_list_is_requested_with_the_probe_and_not_again(laptop: Laptop, words: tuple[str, ...]) -> None:
+    laptop.warm_up(*words)
+
+    def needs_no_further_request() -> bool:
+        done = laptop.run("nodes", *words)
+        assert "alive" in done.stdout or "degraded" in done.stdout, done.stderr
+        return "stream nodes" not in done.stderr.partition("using agent")[2]
+
+    wait_until(needs_no_further_request, "a command with one round trip", 20, pause_factor=0)
 
 
 def test_every_listed_command_exists() -> None:
@@ -378,7 +390,7 @@ def test_stopped_or_killed_process_is_replaced(laptop: Laptop, number: int) -> N
     server = laptop.warm_up()
     server.send_signal(number)
     assert laptop.names() == ["a", "b", "s"]
-    wait_until(lambda: REUSED in laptop.run("nodes").stderr, "a new process")
+    wait_until(lambda: REUSED in laptop.run("nodes").stderr, "a new process", pause_factor=0)
     with suppress(psutil.NoSuchProcess):
         server.resume()
     wait_until(lambda: has_ended(server), "the end of the old process")
@@ -488,7 +500,7 @@ def test_connection_through_ssh_is_kept_and_ends_with_the_process(laptop: Laptop
         def ssh_processes() -> list[psutil.Process]:
             return [p for p in psutil.process_iter(["cmdline"]) if options[1] in (p.info["cmdline"] or ())]
 
-        wait_until(reuses_ssh, "a command that reuses the ssh login")
+        wait_until(reuses_ssh, "a command that reuses the ssh login", pause_factor=0)
         shutil.rmtree(laptop.home)
         laptop.wait_for_no_process()
         wait_until(lambda: not ssh_processes(), "the end of ssh")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncGenerator
+from contextvars import ContextVar
 from typing import TYPE_CHECKING
 
 from agent.protocol.api.lists import Row
@@ -19,6 +20,9 @@ if TYPE_CHECKING:
 EVENTS = 200
 """Default number of past events that a `watch` stream starts with."""
 FIRST_FRAME_TIMEOUT_S = 10.0
+
+expected_request: ContextVar[NodesRequest | None] = ContextVar("expected_request", default=None)
+"""The request that a command sends right after it connects. `attach_any` sends it early, to save a round trip."""
 
 
 async def all_nodes(client: Client, mesh: str | None = None, *, away: bool = True) -> NodesResponse:

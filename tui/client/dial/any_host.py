@@ -6,25 +6,26 @@ The client logs in only on the winning route, because a login may need a touch o
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import AsyncGenerator, Callable, Collection, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 from msgspec.structs import replace
 
-from agent.protocol.api.nodes import HELLO, Hello
+from agent.protocol.api.nodes import HELLO, NODES, Hello, NodesResponse
 from agent.protocol.lists.nodes import ListedNode
 from agent.system.home import Home
 from discovery.error_log import log_and_ignore
 from discovery.errors import LinkClosed, QuarterdeckError, Refused, Unreachable
 from discovery.identity import Identity
 from discovery.links import Link
-from discovery.rpc import Empty
+from discovery.rpc import Empty, Request, Response, StreamMethod
 from discovery.wording import some_names, with_advice
-from tui.client.all_nodes import list_all_nodes
+from tui.client.all_nodes import expected_request, list_all_nodes
 from tui.client.client import Client
 from tui.client.dial import held_links
 from tui.client.dial.reconnect import optional_request
@@ -70,10 +71,27 @@ class HostClient(VerifiedClient):
         super().__init__(link, hello, home, operator_key, origin)
         self.route = route
         self.own_id = None
+        self.early_nodes: list[NodesResponse] | None = None
+        """The response to `expected_request`, if it was requested while connecting."""
         self.through = route.text if route.addr is None else ""
         if route.relay is not None:
             self._keepalive = asyncio.create_task(self._keep_relay_open())
             link.on_close(self._stop_keepalive)
+
+    async def request_nodes_early(self) -> None:
+        self.early_nodes = self.early_nodes or await _request_expected_nodes(self.link)
+
+    async def stream(
+        self, method: StreamMethod[Request, Response], request: Request
+    ) -> AsyncGenerator[Response, None]:
+        if self.early_nodes is not None and method.name == NODES.name and request == expected_request.get():
+            parts, self.early_nodes = self.early_nodes, None
+            for part in parts:
+                yield cast(Response, part)
+            return
+        async with contextlib.aclosing(super().stream(method, request)) as items:
+            async for item in items:
+                yield item
 
     async def _keep_relay_open(self) -> None:
         while True:
@@ -98,6 +116,7 @@ class _Reused:
     link: Link
     hello: Hello
     node_list: NodeList | None
+    early_nodes: list[NodesResponse] | None
 
     async def attach(self, keys: Sequence[Any]) -> tuple[Link, Hello]:
         return self.link, self.hello
@@ -137,14 +156,13 @@ async def attach_any(
         except Unreachable:
             logger.debug("no route is left to try; %d have failed", len(failures))
             break
-        node_list = reused.node_list if reused else None
+        node_list, early_nodes = (reused.node_list, reused.early_nodes) if reused else (None, None)
         reused = None
 
         on_greeting()
         route = opened.route
         if route.relay is not None:
             relay = None  # like any other route, the relay gets only one login attempt
-        logger.debug("host %s: logging in via %s", route.host.name, route.text)
         try:
             link, hello = await opened.attach(keys)
             client = HostClient(link, hello, route, home, operator_key, origin)
@@ -152,9 +170,11 @@ async def attach_any(
                 if not for_upgrade:
                     await client.require_supported()
                 await _verify_mesh(home, client)
-                await client.catch_up()
+                if not await client.catch_up():
+                    client.early_nodes = early_nodes
                 if not has_partial_view:
-                    await _store_known_hosts(home, client, _responding_host(client), node_list)
+                    storing = _store_known_hosts(home, client, _responding_host(client), node_list)
+                    await asyncio.gather(storing, client.request_nodes_early())
                 return client
         except QuarterdeckError as error:
             if isinstance(error, Refused) and error.code == "signing":
@@ -176,14 +196,26 @@ async def _reuse_connection(home: Home, routes: Sequence[Route], keys: Sequence[
         held = await held_links.borrow(route.text, route.host.id, keys, "op")
         if held is None:
             continue
-        # Both requests share one round trip.
+        # All requests share one round trip.
         client = Client(held.link, held.hello)
         listing = _list_nodes(KnownHosts(home), client, replace(route.host, name=client.name))
         try:
-            hello, node_list = await asyncio.gather(held.fresh_hello(), listing)
+            hello, node_list, early_nodes = await asyncio.gather(
+                held.fresh_hello(), listing, _request_expected_nodes(held.link)
+            )
         except LinkClosed:
             return None
-        return None if hello is None else _Reused(route, held.link, hello, node_list)
+        return None if hello is None else _Reused(route, held.link, hello, node_list, early_nodes)
+    return None
+
+
+async def _request_expected_nodes(link: Link) -> list[NodesResponse] | None:
+    """Returns the response to `expected_request`. After an error, the command sends its request as usual."""
+    request = expected_request.get()
+    if request is not None:
+        with log_and_ignore(logger, "listing the nodes early", QuarterdeckError, TimeoutError):
+            async with asyncio.timeout(NODE_LIST_TIMEOUT_S):
+                return [part async for part in link.stream(NODES, request)]
     return None
 
 

@@ -131,6 +131,7 @@ class OpenRoute:
     async def attach(self, keys: Sequence[Any]) -> tuple[Link, Hello]:
         """Logs in as an operator and calls `hello`. Later commands may reuse this connection."""
         route = self.route
+        logger.debug("host %s: logging in via %s", route.host.name, route.text)
         if held_links.holder is None or route.relay is not None:  # a relay's tunnel ends with this process
             link = await self.log_in(keys, "op")
             return link, await say_hello(link)

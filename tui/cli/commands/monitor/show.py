@@ -21,7 +21,7 @@ from tui.cli.list_arguments import list_arguments
 from tui.cli.mesh_choice import is_for_script
 from tui.cli.mesh_client import known_meshes, report_hidden_nodes
 from tui.cli.row_selection import ListArguments, RowSelection
-from tui.client.all_nodes import all_nodes, has_left
+from tui.client.all_nodes import all_nodes, expected_request, has_left
 from tui.client.dial.reconnect import retry_on_lost_link
 from tui.exit_codes import USAGE, Fail
 from tui.ops.scope import Scope, print_notice
@@ -60,8 +60,10 @@ def nodes(scope: Scope, selection: RowSelection) -> None:
 async def _print_nodes(scope: Scope, selection: RowSelection) -> None:
     from tui.cli.text_table import nodes_table
 
+    with_away = scope.options["all"] or not scope.json
+    expected_request.set({"mesh": scope.mesh, "all": with_away})
     async with await scope.attach() as client:
-        response = await all_nodes(client, scope.mesh, away=scope.options["all"] or not scope.json)
+        response = await all_nodes(client, scope.mesh, away=with_away)
         rows = response["rows"]
         away = response.get("away")
         if not scope.json and not scope.options["all"]:
