@@ -98,12 +98,12 @@ def _distant(fleet: Fleet, runs: int) -> Iterator[Figure]:
 
 
 def _times(fleet: Fleet, runs: int, *commands: Sequence[str], is_first: bool = False) -> list[list[float]]:
-    """Returns the milliseconds of each run of each command, after one that fills the caches. Skips empty commands.
+    """Returns the milliseconds of each run of each command, after two that fill the caches. Skips empty commands.
 
     With `is_first`, no background process is left from an earlier run.
     """
     took: list[list[float]] = [[] for _ in commands]
-    for _ in range(1 + runs):
+    for _ in range(2 + runs):
         for words, samples in zip(commands, took, strict=True):
             if not words:
                 continue
@@ -114,7 +114,7 @@ def _times(fleet: Fleet, runs: int, *commands: Sequence[str], is_first: bool = F
                 words, env=environment(fleet.home), stdin=subprocess.DEVNULL, capture_output=True, check=True
             )
             samples.append(1000 * (time.monotonic() - began))
-    return [samples[1:] for samples in took]
+    return [samples[2:] for samples in took]
 
 
 def _end_background_processes(fleet: Fleet) -> None:

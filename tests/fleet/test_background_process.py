@@ -157,21 +157,6 @@ def test_later_commands_reuse_one_connection_to_each_mesh(laptop: Laptop) -> Non
     assert laptop.names() == ["a", "b", "s"]
 
 
-@pytest.mark.parametrize("cpus", [1, 10_000])
-def test_first_command_leaves_its_connection_with_and_without_an_idle_cpu(laptop: Laptop, cpus: int) -> None:
-    laptop.customize_python(f"import os\nos.sched_getaffinity = lambda pid: range({cpus})\n")
-
-    def second_command_reuses() -> bool:
-        for process in laptop.processes():
-            with suppress(psutil.NoSuchProcess):
-                process.kill()
-        laptop.wait_for_no_process()
-        assert laptop.names("--via", "s") == ["s"]
-        return REUSED in laptop.run("nodes", "--via", "s").stderr
-
-    wait_until(second_command_reuses, "a second command without a login", pause_factor=0)
-
-
 @pytest.mark.parametrize("words", [(), ("--json",), ("--via", "s"), ("--mesh", "beta")])
 def test_node_list_is_requested_with_the_probe_and_not_again(laptop: Laptop, words: tuple[str, ...]) -> None:
     laptop.warm_up(*words)
@@ -243,7 +228,7 @@ def test_switch_and_an_agents_programs_neither_start_nor_use_a_process(
     laptop: Laptop, variables: dict[str, str]
 ) -> None:
     assert laptop.run("nodes", **variables).returncode == 0
-    assert not laptop.processes()
+    assert not list(laptop.home.parent.glob("quarterdeck-commands-*"))
     laptop.warm_up()
     assert "background process" not in laptop.run("nodes", **variables).stderr
 
@@ -287,6 +272,11 @@ def test_process_ends_after_five_idle_minutes(laptop: Laptop, tmp_path: Path) ->
     def let_pass(seconds: int) -> None:
         (tmp_path / "next").symlink_to(str(int(ahead.readlink().name) + seconds))
         (tmp_path / "next").replace(ahead)
+
+    laptop.run("nodes")
+    wait_until(lambda: any(path.stat().st_mode & 0o400 for path in tmp_path.glob("quarterdeck-commands-*/*")))
+    let_pass(300)
+    laptop.wait_for_no_process()
 
     laptop.warm_up()
     for _ in range(2):
@@ -455,7 +445,7 @@ def test_terminal_asks_for_the_passphrase_and_a_suspended_question_reads_nothing
     subprocess.run(["ssh-keygen", "-q", "-p", "-a", "1", "-N", "sesame", "-f", laptop.key], check=True)
     nodes = shlex.join(laptop.command("nodes", "--via", "s"))
     with Terminal(["bash", "--norc", "-i"], laptop.env) as terminal:
-        for word in ("first", "second"):
+        for word in ("first", "second", "third"):
             terminal.keys(f"clear; {nodes}; echo {word}=$?", "Enter")
             terminal.shows("passphrase of")
             terminal.keys("sesame", "Enter")

@@ -18,6 +18,7 @@ from functools import partial
 from tui import prompts
 from tui.cli.background.launcher import ANSWERED, ASKING, run_here
 from tui.cli.run_command import INTERRUPTED
+from tui.client.dial import held_links
 
 MESSAGE_MAX_BYTES = 2**20
 
@@ -36,7 +37,9 @@ def run_command(launcher: socket.socket, server: socket.socket) -> None:
     try:
         _take_over(launcher)
         prompts.terminal_access = partial(_terminal_access, launcher)
-        status = run_here(server)
+        server.setblocking(False)
+        held_links.holder = server
+        status = run_here()
     except KeyboardInterrupt:
         status = INTERRUPTED
     except Exception as error:
@@ -45,6 +48,7 @@ def run_command(launcher: socket.socket, server: socket.socket) -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     os.closerange(0, 3)  # the reader of a pipe shouldn't wait until this process's memory is freed
     launcher.send(bytes([status]))
+    server.send(marshal.dumps(list(sys.modules)))
 
 
 def _take_over(launcher: socket.socket) -> None:

@@ -17,10 +17,6 @@ from importlib.util import source_hash
 from agent.system.runtime.startup_interrupt import StartupInterrupt
 from tui import cli
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
 COMMANDS = frozenset({
     "ack", "alerts", "audit", "chains", "changes", "check", "checks", "config", "cordon", "daemons", "disable", "disks",
     "drain", "du", "enable", "events", "failures", "hardware", "history", "hosts", "images", "jobs", "logs",
@@ -42,7 +38,10 @@ SERVER_VARIABLES = (
 )  # fmt: skip
 """Prefixes of the only variables that the background process gets."""
 GREETING_TIMEOUT_S = 0.5
-START_TIMEOUT_S = 20.0
+START_TIMEOUT_S = 3.0
+STARTING_MODE = 0o200
+READY_MODE = 0o600
+"""The socket's mode shows which of the two timeouts applies."""
 
 LISTENER_FD = 0
 STARTER_FD = 3
@@ -60,12 +59,31 @@ def main() -> int:
         return cli.main()
     try:
         with StartupInterrupt():
-            runner = _choose_runner(options)
+            server = _Server(options)
+            fork = server.start_fork()
     except OSError:  # no fork has the command, so it can't run twice
-        runner = None
-    if runner is None:
         return cli.main()
-    os._exit(runner())  # Python's own exit would take a fifth of a repeated command's time
+    if fork is not None:
+        os._exit(fork.wait())  # Python's own exit would take a fifth of a repeated command's time
+
+    status = run_here()
+    if status in (0, 1):  # other errors mean bad usage, or no connection to keep
+        try:
+            server.start()
+        except OSError:
+            pass  # such as when another command has just started one
+    os._exit(status)
+
+
+def run_here() -> int:
+    """Runs the command in this process, and flushes its output. Returns its exit status."""
+    status = cli.main()
+    for stream in (sys.stdout, sys.stderr):
+        try:
+            stream.flush()
+        except (OSError, ValueError):
+            pass  # the command has reported that
+    return status
 
 
 def _parse(args: list[str]) -> tuple[str | None, dict[str, str]]:
@@ -100,47 +118,60 @@ def _may_use_fork() -> bool:
     return not os.isatty(0) or bool(fcntl.fcntl(0, fcntl.F_GETFL) & os.O_RDWR)
 
 
-def _choose_runner(options: dict[str, str]) -> Callable[[], int]:
-    """Returns a function that completes the command, in a fork or beside a new background process. Raises OSError."""
-    paths = [
-        options.get("--home") or os.environ.get("QD_HOME", ""),
-        options.get("--operator-key") or os.environ.get("QD_OPERATOR_KEY", ""),
-    ]
-    paths = [path and os.path.join(os.getcwd(), os.path.expanduser(path)) for path in paths]
-    python = [sys.executable, *sys.orig_argv[1 : -len(sys.argv)]]
-    variables = {
-        name: value for name, value in sorted(os.environ.items()) if name.startswith(SERVER_VARIABLES)
-    }
-    name = source_hash(ascii((paths, python, sys.path, variables, _inherited_state())).encode()).hex()
+class _Server:
+    """The background process for this user, folder and operator key, which may not run yet. Methods raise OSError."""
 
-    folder = _open_socket_folder()
-    path = f"/proc/self/fd/{folder}/{name}"  # fits the 107 bytes of a socket's address
-    sock = _socket.socket(_socket.AF_UNIX, _socket.SOCK_SEQPACKET)
-    try:
-        sock.settimeout(GREETING_TIMEOUT_S)
+    def __init__(self, options: dict[str, str]) -> None:
+        paths = [
+            options.get("--home") or os.environ.get("QD_HOME", ""),
+            options.get("--operator-key") or os.environ.get("QD_OPERATOR_KEY", ""),
+        ]
+        paths = [path and os.path.join(os.getcwd(), os.path.expanduser(path)) for path in paths]
+        python_flags = sys.orig_argv[1 : -len(sys.argv)]
+        self._argv = [sys.executable, *python_flags, "-P", "-m", "tui.cli.background.server", *paths]
+        self._variables = {
+            name: value for name, value in sorted(os.environ.items()) if name.startswith(SERVER_VARIABLES)
+        }
+        identity = ascii((self._argv, self._variables, sys.path, _inherited_state()))
+        # This path fits the 107 bytes of a socket's address.
+        self._path = f"/proc/self/fd/{_open_socket_folder()}/{source_hash(identity.encode()).hex()}"
+
+    def start_fork(self) -> _Fork | None:
+        """Hands the command to a new fork. Returns None if no process responds."""
+        sock = _socket.socket(_socket.AF_UNIX, _socket.SOCK_SEQPACKET)
         try:
-            sock.connect(path)
-        except (FileNotFoundError, ConnectionRefusedError) as error:
-            if isinstance(error, ConnectionRefusedError):
-                os.unlink(path)  # left by a process that was killed
-            has_idle_cpu = _has_idle_cpu()
-            server = _start_server(
-                path, [*python, "-P", "-m", "tui.cli.background.server", *paths], variables
-            )
-            if has_idle_cpu:
-                return lambda: run_here(server)
-            # Importing the code once, and forking, is faster than importing it twice on one CPU.
-            sock.settimeout(START_TIMEOUT_S)
-            sock.connect(path)
-            server.detach()  # the process ends if this closes before the fork exists
-        return _Fork(sock).wait
-    except OSError as error:
-        sock.close()
-        if isinstance(error, TimeoutError):
-            os.unlink(path)  # The process may be stopped. The next command replaces it.
-        raise
-    finally:
-        os.close(folder)
+            is_ready = os.stat(self._path).st_mode & 0o777 == READY_MODE
+            sock.settimeout(GREETING_TIMEOUT_S if is_ready else START_TIMEOUT_S)
+            sock.connect(self._path)
+            return _Fork(sock)
+        except OSError as error:
+            sock.close()
+            if isinstance(error, ConnectionRefusedError | TimeoutError):  # the process was killed or stopped
+                os.unlink(self._path)
+            return None
+
+    def start(self) -> None:
+        """Starts the process, and has it import the modules that this one has needed."""
+        listener = _socket.socket(_socket.AF_UNIX, _socket.SOCK_SEQPACKET)
+        listener.bind(self._path)
+        listener.listen()
+        os.chmod(self._path, STARTING_MODE)
+        own_end, far_end = _socket.socketpair(_socket.AF_UNIX, _socket.SOCK_SEQPACKET)
+        own_end.send(marshal.dumps(list(sys.modules)))
+        socket_file = os.open(self._path, os.O_PATH)
+        if os.fork() == 0:
+            try:
+                os.setsid()
+                os.dup2(listener.fileno(), LISTENER_FD)
+                os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
+                os.dup2(1, 2)
+                os.dup2(far_end.fileno(), STARTER_FD)
+                os.dup2(socket_file, SOCKET_FILE_FD)
+                # The caller may wait for one of its pipes or locks to close.
+                os.closerange(SOCKET_FILE_FD + 1, max(map(int, os.listdir("/proc/self/fd"))) + 1)
+                os.execve(sys.executable, self._argv, self._variables)
+            finally:
+                os._exit(1)
 
 
 def _inherited_state() -> list[object]:
@@ -178,59 +209,6 @@ def is_own_user(sock: _socket.socket) -> bool:
     credentials = memoryview(sock.getsockopt(_socket.SOL_SOCKET, _socket.SO_PEERCRED, 12)).cast("I")
     _pid, uid, _gid = credentials
     return uid == os.geteuid()
-
-
-def _has_idle_cpu() -> bool:
-    with open("/proc/loadavg") as load:
-        running, _, _total = load.read().split()[3].partition("/")
-    return int(running) < len(os.sched_getaffinity(0))
-
-
-def _start_server(path: str, argv: list[str], variables: dict[str, str]) -> _socket.socket:
-    """Starts the background process. Returns a socket to it, of the kind that each fork has."""
-    listener = _socket.socket(_socket.AF_UNIX, _socket.SOCK_SEQPACKET)
-    own_end, far_end = _socket.socketpair(_socket.AF_UNIX, _socket.SOCK_SEQPACKET)
-    try:
-        listener.bind(path)
-        listener.listen()
-        if os.fork() == 0:
-            try:
-                os.setsid()
-                os.dup2(listener.fileno(), LISTENER_FD)
-                socket_file = os.open(path, os.O_PATH)
-                os.dup2(far_end.fileno(), STARTER_FD)
-                os.dup2(socket_file, SOCKET_FILE_FD)
-                null = os.open(os.devnull, os.O_WRONLY)
-                os.dup2(null, 1)
-                os.dup2(null, 2)
-                # The caller may wait for one of its pipes or locks to close.
-                os.closerange(SOCKET_FILE_FD + 1, max(map(int, os.listdir("/proc/self/fd"))) + 1)
-                os.execve(argv[0], argv, variables)
-            finally:
-                os._exit(1)
-    finally:
-        listener.close()
-        far_end.close()
-    return own_end
-
-
-def run_here(server: _socket.socket) -> int:
-    """Runs the command in this process, with the connections of the background process. Returns its exit status."""
-    with StartupInterrupt():
-        import contextlib
-        import socket
-
-        from tui.client.dial import held_links
-
-    held_links.holder = holder = socket.socket(fileno=server.detach())
-    holder.setblocking(False)
-    status = cli.main()
-    for stream in (sys.stdout, sys.stderr):
-        with contextlib.suppress(OSError, ValueError):
-            stream.flush()
-    with contextlib.suppress(OSError):
-        holder.send(marshal.dumps(list(sys.modules)))
-    return status
 
 
 class _Fork:

@@ -1,5 +1,6 @@
-"""The background process. It forks for each command, and ends when it has neither a command nor a connection.
+"""The background process. It forks for each command.
 
+After its first command, it ends as soon as it has neither a command nor a connection.
 Arguments, keys and standard streams reach only the forks.
 """
 
@@ -23,8 +24,8 @@ with StartupInterrupt():
 
     from agent.system.home import Home
     from tui.cli.background import fork
-    from tui.cli.background.launcher import LISTENER_FD, SOCKET_FILE_FD, STARTER_FD, is_own_user
-    from tui.client.dial.link_holder import LinkHolder
+    from tui.cli.background.launcher import LISTENER_FD, READY_MODE, SOCKET_FILE_FD, STARTER_FD, is_own_user
+    from tui.client.dial.link_holder import IDLE_S, LinkHolder, boot_time_s
 
 CHECK_EVERY_S = 1.0
 
@@ -37,7 +38,7 @@ class Server:
         self._commands: set[socket.socket] = set()
         self._changed = asyncio.Event()
         self._folder = home.config
-        self._had_folder = home.config.exists()
+        self._first_command_due_s = boot_time_s() + IDLE_S
         key_files = (str(home.operator_key_file), str(home.client_key_file), operator_key)
         self._key_files = {path: _version(path) for path in key_files}
         self._code_files = {path: _version(path) for path in sys.path}
@@ -46,7 +47,8 @@ class Server:
     async def run(self) -> None:
         self._loop.add_reader(self._listener, self._accept)
         self._add_command(socket.socket(fileno=STARTER_FD))
-        while self._commands or (self._holder.has_links and self._is_listening):
+        Path(f"/proc/self/fd/{SOCKET_FILE_FD}").chmod(READY_MODE)
+        while self._commands or (self._is_listening and self._is_wanted()):
             self._changed.clear()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(CHECK_EVERY_S):
@@ -60,10 +62,16 @@ class Server:
     def _is_listening(self) -> bool:
         return self._listener.fileno() >= 0
 
+    def _is_wanted(self) -> bool:
+        return self._holder.has_links or boot_time_s() < self._first_command_due_s
+
     def _is_obsolete(self) -> bool:
         """Returns True if the socket or the configuration folder was deleted, or a key file has changed."""
-        has_lost_folder = self._had_folder and not self._folder.exists()
-        return not os.fstat(SOCKET_FILE_FD).st_nlink or has_lost_folder or _any_changed(self._key_files)
+        return (
+            not os.fstat(SOCKET_FILE_FD).st_nlink
+            or not self._folder.exists()
+            or _any_changed(self._key_files)
+        )
 
     def _stop_listening(self) -> None:
         """Makes waiting and later launchers do without this process. Running commands keep their connections."""
@@ -90,6 +98,7 @@ class Server:
                     finally:
                         os._exit(0)
         self._add_command(own_end)
+        self._first_command_due_s = 0.0
 
     def _add_command(self, sock: socket.socket) -> None:
         self._commands.add(sock)

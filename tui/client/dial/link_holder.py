@@ -53,7 +53,7 @@ class _Header(msgspec.Struct, array_like=True):
 _decode_header = msgspec.msgpack.Decoder(_Header).decode
 
 
-def _now_s() -> float:
+def boot_time_s() -> float:
     """Returns the time of a clock that also runs while a laptop sleeps."""
     return time.clock_gettime(time.CLOCK_BOOTTIME)
 
@@ -116,7 +116,7 @@ class LinkHolder:
     def close_idle(self) -> None:
         """Drops the connections that no command has used for IDLE_S, and those that the agent has closed."""
         for key, connection in list(self._idle.items()):
-            if connection.link.closed or _now_s() - connection.returned_at_s >= IDLE_S:
+            if connection.link.closed or boot_time_s() - connection.returned_at_s >= IDLE_S:
                 del self._idle[key]
                 connection.link.abort()
 
@@ -177,7 +177,7 @@ class LinkHolder:
 
     def _take_back(self, connection: _Connection, purpose: Purpose) -> None:
         connection.command = None
-        connection.returned_at_s = _now_s()
+        connection.returned_at_s = boot_time_s()
         link = connection.link
         if connection.open_ids or link.closed:
             link.abort()
