@@ -65,6 +65,8 @@ class Ping(Message, frozen=True, tag=1):
     """True if the ack may have a MAC in place of the signature."""
     mac_bytes: int = MAC_BYTES
     """Length of the ack's MAC. It never varies, but the previous release sends a longer MAC without this field."""
+    is_pulse: bool = False
+    """True if the ping needs no ack, and only shows that its sender doesn't hang. Idle members send pulses."""
 
 
 class Ack(Message, frozen=True, tag=2):

@@ -142,6 +142,11 @@ class Swim:
         return self._load_reports.history
 
     @property
+    def load_request_count(self) -> int:
+        """Grows while a user or an alert rule, on any member, asks for load metrics."""
+        return self._load_reports.request_count
+
+    @property
     def pending_loads(self) -> Collection[int]:
         """Ids of members whose response to a recent load request is still missing."""
         return self._load_reports.pending
@@ -297,7 +302,7 @@ class Swim:
             self._detector.on_connect_result(node, incarnation, addr, outcome)
 
     def set_idle(self, is_idle: bool, now: float) -> None:
-        """Turns idle mode on or off. In idle mode the engine sends few probes.
+        """Turns idle mode on or off. In idle mode the engine sends pulses instead of most probes.
 
         The caller must then monitor the members of the last `Sentinels` effect by other means, such as TCP keepalives,
         and call `probe` if one stops responding. An agent that hangs on a healthy host is detected later than usual.
@@ -308,8 +313,15 @@ class Swim:
             logger.debug("pool %s: idle mode is %s", self.view.mesh, "on" if is_idle else "off")
             self._prober.schedule_probe_soon()
 
-    def advance_idle_probe(self, within_s: float, now: float) -> None:
-        """Moves the next idle-mode probe forward to now if it is due within `within_s`, which saves a separate wake-up."""
+    def set_quiet(self, is_quiet: bool, now: float) -> None:
+        """Makes the periodic push/pull rare, while this node has no news for its members."""
+        if is_quiet != self.view.is_quiet and not self.view.leaving:
+            self._set_time(now)
+            self.view.is_quiet = is_quiet
+            self._state_sync.schedule()
+
+    def advance_pulse(self, within_s: float, now: float) -> None:
+        """Moves the next pulse forward to now if it is due within `within_s`, which saves a separate wake-up."""
         due = self.view.timers.at("tick")
         if self.view.is_idle and due is not None and due < now + within_s:
             self.view.timers.set_sooner("tick", now)
@@ -532,6 +544,7 @@ class Swim:
             "probe": prober.advance_probe,
             "gossip": lambda node, at: view.gossip(),
             "tick": lambda node, at: prober.probe_next(at),
+            "pulse": lambda node, at: prober.probe_successor(),
             "first_probe": lambda node, at: prober.probe_newcomer(node),
             "relay": lambda node, at: prober.send_nack(node),
             "suspect": lambda node, at: detector.start_final_probe(node),

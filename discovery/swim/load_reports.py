@@ -38,6 +38,8 @@ class LoadReports:
         self._local_history: deque[int] = deque(maxlen=wire.PAST_SAMPLES)
         self._sampled_at = -inf
         self._response_seq = 0
+        self.request_count = 0
+        """Number of requests for load metrics, by this node's users or by its members."""
         self.history: dict[int, bytes] = {}
         """Recent CPU load by node id, one sample per FRESH_S."""
         self.pending: set[int] = set()
@@ -50,6 +52,7 @@ class LoadReports:
 
         Metrics from before the time `newer_than` count as stale, and are requested again.
         """
+        self.request_count += 1
         must_start = self._view.now >= self._requested_until or newer_than > self._newer_than
         self._requested_until = self._view.now + REQUEST_FOR_S
         self._newer_than = max(self._newer_than, newer_than)
@@ -132,6 +135,7 @@ class LoadReports:
         view = self._view
         local = self._view.local
         self._response_seq += 1
+        self.request_count += 1
         history = bytes(self._local_history)
         load = wire.Load(
             view.id, local.record.incarnation, self._response_seq, local.vitals or Vitals(), history

@@ -167,6 +167,7 @@ class MemberTable:
         self.false_suspicions = FalseSuspicions()
         self.is_idle = False
         """True in idle mode, in which few probes are sent. See `Swim.set_idle`."""
+        self.is_quiet = False
         self.synced = False
         self.leaving = False
         self.ring_changed = False

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable
 
 import msgspec
@@ -43,6 +43,8 @@ _STAGE_ALL_ADDRS = 1
 _STAGE_INDIRECT = 2
 _TARGET_ATTEMPTS_MAX = 8
 """Number of members that are examined to find one without a probe in flight."""
+_PULSES_PER_PROBE = 12
+"""Number of pulses between two probes in idle mode. Only a probe tests both directions, and gets a signed response."""
 
 
 class Probe(msgspec.Struct):
@@ -97,7 +99,7 @@ class Prober:
         self._closed_probes = BoundedDict[int, Probe](_MAX_CLOSED_PROBES)
         self._relays: dict[int, Relay] = {}
         self._probe_order: list[int] = []
-        self._idle_ticks = 0
+        self._pulse_count = 0
 
     # own probes
 
@@ -108,8 +110,8 @@ class Prober:
         """
         view = self.view
         if view.is_idle or not view.ring:
-            view.timers.set("tick", view.now + view.config.idle_mult * view.config.probe_interval_s)
-            self._probe_while_idle()
+            view.timers.set("tick", view.now + view.config.pulse_interval_s)
+            self._send_pulse()
             return
         count = min(_PROBES_AT_ONCE_MAX, 1 + len(view.ring) // _MEMBERS_PER_EXTRA_PROBE)
         stretch = min(view.scale_timeout(1.0), _INTERVAL_STRETCH_MAX)
@@ -118,20 +120,40 @@ class Prober:
         for _ in range(count):
             self._probe_one()
 
-    def _probe_while_idle(self) -> None:
-        """Probes the member with the next higher id, and on every second call also one from the random order.
+    def _send_pulse(self) -> None:
+        """Sends a pulse to the member with the next lower id, and now and then probes one from the random order.
 
-        The ids wrap around, so every member has a predecessor that still probes it regularly in idle mode.
+        The ids wrap around, so every member has a predecessor that notices when its pulses stop.
         """
         view = self.view
         if not view.ring:
             return
-        node = view.ring[bisect_right(view.ring, view.id) % len(view.ring)]
+        predecessor = view.ring[bisect_left(view.ring, view.id) - 1]
+        addr = view.addr_of(view.members[predecessor])
+        if addr is not None:
+            view.send(addr, [self.encode_ping(0, predecessor, is_pulse=True)])
+        if view.timers.at("pulse") is None:
+            self.probe_successor()
+        self._pulse_count += 1
+        if self._pulse_count % _PULSES_PER_PROBE == 0:
+            self._probe_one()
+
+    def probe_successor(self) -> None:
+        """Probes the member with the next higher id, from which no pulse has arrived. Does nothing outside idle mode."""
+        view = self.view
+        if not view.is_idle or not view.ring:
+            return
+        node = self._successor()
         if view.contacts[node].probe_nonce is None:
             self.start_probe(node, view.members[node], routine=True)
-        self._idle_ticks += 1
-        if self._idle_ticks % 2 == 0:
-            self._probe_one()
+        self._await_pulse()
+
+    def _successor(self) -> int:
+        ring = self.view.ring
+        return ring[bisect_right(ring, self.view.id) % len(ring)]
+
+    def _await_pulse(self) -> None:
+        self.view.timers.set("pulse", self.view.now + self.view.config.pulse_timeout_s)
 
     def schedule_probe_soon(self) -> None:
         """Schedules the next routine probe for no later than one probe interval from now."""
@@ -212,7 +234,9 @@ class Prober:
         for addr in addrs:
             self.view.send(addr, parts)
 
-    def encode_ping(self, nonce: int, target: int, *, accepts_mac: bool) -> bytes:
+    def encode_ping(
+        self, nonce: int, target: int, *, accepts_mac: bool = False, is_pulse: bool = False
+    ) -> bytes:
         local = self.view.local
         record = local.record
         return wire.encode(
@@ -224,6 +248,7 @@ class Prober:
                 self.view.hash,
                 local.vitals,
                 accepts_mac=accepts_mac,
+                is_pulse=is_pulse,
             )
         )
 
@@ -363,18 +388,21 @@ class Prober:
         if message.looks:  # a load request
             self.on_load_request(sender, reply)
             return
+        if not message.is_pulse:
+            reply.append(self._encode_ack(message, member))
+        elif view.is_idle and member.present and sender == self._successor():
+            self._await_pulse()
+        self._compare_versions(sender, member, message.incarnation, message.version, message.view, reply)
+
+    def _encode_ack(self, ping: wire.Ping, member: Member) -> bytes:
+        view = self.view
         local = view.local
         record = local.record
-        statement = wire.ack_statement(view.mesh, message.nonce, view.id, record.incarnation)
-        sig = self.proofs.create(statement, member.record.pub, message)
-        reply.append(
-            wire.encode(
-                wire.Ack(
-                    message.nonce, view.id, record.incarnation, record.version, sig, view.hash, local.vitals
-                )
-            )
+        statement = wire.ack_statement(view.mesh, ping.nonce, view.id, record.incarnation)
+        sig = self.proofs.create(statement, member.record.pub, ping)
+        return wire.encode(
+            wire.Ack(ping.nonce, view.id, record.incarnation, record.version, sig, view.hash, local.vitals)
         )
-        self._compare_versions(sender, member, message.incarnation, message.version, message.view, reply)
 
     def on_ack(self, message: wire.Ack, sender: int, addr: Addr, reply: list[bytes]) -> None:
         """Handles an ack: marks the member as alive, or forwards the ack if it belongs to an indirect ping."""
@@ -493,7 +521,7 @@ class Prober:
             reply.append(wire.encode(wire.Nack(message.nonce)))
             return
         self._relays[message.nonce] = Relay(message.target, addr)
-        ping = self.encode_ping(message.nonce, message.target, accepts_mac=False)
+        ping = self.encode_ping(message.nonce, message.target)
         view.send(target_addr, [ping, *self.detector.encode_accusation(message.target)])
         view.timers.set(("relay", message.nonce), view.now + 0.8 * view.config.probe_timeout_s)
 

@@ -33,6 +33,7 @@ _LINK_OPEN_S = 60.0
 _LINKED_SHARE = 0.9
 """Share of the periodic push/pulls that reuse an open link."""
 _IDLE_MULT = 2.0
+_QUIET_MULT = 12.0
 _PAGE_BYTES = 900_000
 EMPTY_RESPONSE = b"\x90"
 """An empty msgpack array."""
@@ -60,16 +61,25 @@ class StateSync:
         self._compared_at = -inf
         self._spacing_s = _COMPARE_SPACING_S
 
+    def schedule(self) -> None:
+        """Schedules the next periodic push/pull, unless one is due earlier."""
+        view = self.view
+        if view.is_quiet:
+            factor = _QUIET_MULT
+        elif view.is_idle:
+            factor = _IDLE_MULT
+        else:
+            factor = view.slowness_factor()
+        interval_s = factor * view.config.push_pull_interval_s
+        view.timers.set_sooner("push_pull", view.now + interval_s * (0.9 + view.rng.random() / 5))
+
     def push_pull_random(self) -> None:
         """Starts a full state exchange (push/pull) with a random member, and schedules the next one.
 
         Members with an open link are preferred, because an SSH login costs more than the push/pull itself.
         """
         view = self.view
-        factor = _IDLE_MULT if view.is_idle else view.slowness_factor()
-        interval_s = factor * view.config.push_pull_interval_s
-        view.timers.set("push_pull", view.now + interval_s * (0.9 + view.rng.random() / 5))
-
+        self.schedule()
         if view.is_idle or view.slow:
             # Avoid logins: the links to the sentinels are always open.
             nodes = list(view.sentinels) or view.ring

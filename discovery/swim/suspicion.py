@@ -170,8 +170,7 @@ class FailureDetector:
         logger.debug("suspecting %s (examiner: %s)", member.record.name, is_examiner)
         if view.is_idle:
             # Idle mode makes `last_seen` stale. The member's predecessor would have detected an earlier failure.
-            config = view.config
-            member.last_seen = max(member.last_seen, started - config.idle_mult * config.probe_interval_s)
+            member.last_seen = max(member.last_seen, started - view.config.pulse_timeout_s)
         member.suspect_since = view.now
         view.emit_changed(member)
         self._update_timeout(member, suspicion)

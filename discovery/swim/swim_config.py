@@ -14,8 +14,10 @@ class SwimConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The gossip protocol's settings. The defaults suit a LAN, and the class methods return presets."""
 
     probe_interval_s: float = 1.0
-    idle_mult: float = 6.0
-    """Factor by which the probe interval grows in idle mode."""
+    pulse_interval_s: float = 5.0
+    """Interval of the pulses that replace most probes in idle mode."""
+    pulse_timeout_s: float = 5.5
+    """Time without a pulse from the next member after which that member is probed."""
     probe_timeout_s: float = 0.4
     """Timeout of a direct ping, after which indirect pings are sent."""
     probe_timeout_max_s: float = 3.0

@@ -97,7 +97,7 @@ class Observer:
         i = int(where[0].rpartition(".")[2])
         if i in self.silent or where != addr(i):
             return []
-        if isinstance(message, wire.Ping) and not message.looks:
+        if isinstance(message, wire.Ping) and not (message.looks or message.is_pulse):
             answer = ack(i, message.nonce, self.member(i).record.incarnation, message.view)
             return self.tell(i, answer)
         return self.tell(i, wire.Nack(message.nonce)) if isinstance(message, wire.PingRequest) else []

@@ -13,6 +13,7 @@ from discovery.member import Vitals
 from discovery.swim import (
     Changed,
     Evicted,
+    PushPull,
     Send,
     SendOverLink,
 )
@@ -212,26 +213,86 @@ def test_link_that_opens_answers_a_probe_and_proves_only_a_listening_port(port: 
     assert node.swim.is_member_addr(source) == proven
 
 
-def test_calm_node_probes_every_member_and_speeds_up_when_the_calm_ends() -> None:
+def idle_node():
+    """Returns an idle node with three members, and the numbers of those with the next lower and next higher id."""
     node = Observer(1, 2, 3)
     node.call(node.swim.set_idle, True)
-    assert {ping.target for ping in messages(wire.Ping, node.run(61))} == {ID[1], ID[2], ID[3]}
-    node.call(node.swim.set_idle, False)
-    assert messages(wire.Ping, node.run(1.01))
-
-
-@pytest.mark.parametrize("check_every_s", [1.0, 1.5, 2.0])
-def test_idle_probes_move_to_the_callers_wake_ups_and_keep_their_interval(check_every_s: float) -> None:
-    node = Observer(1)
-    node.call(node.swim.set_idle, True)
     node.run(1.3)
-    probed_at = []
+    ring = sorted(range(4), key=ID.__getitem__)
+    own = ring.index(0)
+    return node, ring[own - 1], ring[(own + 1) % 4]
+
+
+def pulse(node, view=None):
+    return wire.Ping(0, ID[0], 1, 0, node.swim.view.hash if view is None else view, is_pulse=True)
+
+
+def probed(effects):
+    return [ping.target for ping in messages(wire.Ping, effects) if not ping.is_pulse]
+
+
+def test_calm_node_probes_every_member_and_speeds_up_when_the_calm_ends() -> None:
+    node, _, _ = idle_node()
+    assert set(probed(node.run(301))) == {ID[1], ID[2], ID[3]}
+    node.call(node.swim.set_idle, False)
+    assert probed(node.run(1.01))
+
+
+def test_calm_node_sends_pulses_to_its_predecessor():
+    node, predecessor, _ = idle_node()
+    pulses = [ping.target for ping in messages(wire.Ping, node.run(20)) if ping.is_pulse]
+    assert pulses == [ID[predecessor]] * 4
+
+
+def test_successor_is_probed_only_while_its_pulses_are_missing():
+    node, _, successor = idle_node()
+    for _ in range(8):
+        assert not sent(node.tell(successor, pulse(node)))
+        assert not probed(node.run(5))
+    assert probed(node.run(0.6)) == [ID[successor]]
+    assert probed(node.run(5.5)) == [ID[successor]]
+
+
+def test_pulses_of_another_member_do_not_hide_a_hung_successor():
+    node, predecessor, successor = idle_node()
+    node.silent.add(successor)
+    for _ in range(2):
+        node.tell(predecessor, pulse(node))
+        node.run(4)
+    assert node.suspects(successor)
+
+
+def test_pulse_is_no_proof_that_a_suspect_is_alive():
+    node, predecessor, successor = idle_node()
+    node.silent.add(successor)
+    node.tell(predecessor, accusation(predecessor, target=successor))
+    node.tell(successor, pulse(node))
+    assert node.suspects(successor)
+
+
+def test_pulse_with_another_view_starts_a_push_pull():
+    node, _, successor = idle_node()
+    assert of(PushPull, node.tell(successor, pulse(node, view=1)))
+
+
+def test_quiet_node_rarely_starts_a_push_pull_and_resumes_when_it_has_news():
+    node, _, _ = idle_node()
+    node.call(node.swim.set_quiet, True)
+    assert len(of(PushPull, node.run(300))) == 2
+    node.call(node.swim.set_quiet, False)
+    assert of(PushPull, node.run(34))
+
+
+@pytest.mark.parametrize("check_every_s", [1.0, 5 / 3, 2.5])
+def test_pulses_move_to_the_callers_wake_ups_and_keep_their_interval(check_every_s: float) -> None:
+    node, _, _ = idle_node()
+    sent_at = []
     for _ in range(round(60 / check_every_s)):
-        node.call(node.swim.advance_idle_probe, 0.9 * check_every_s)
-        if messages(wire.Ping, node.run(0)):
-            probed_at.append(node.now)
-        assert not messages(wire.Ping, node.run(check_every_s - 0.001))
-    assert {round(later - earlier, 1) for earlier, later in pairwise(probed_at)} == {6.0}
+        node.call(node.swim.advance_pulse, 0.9 * check_every_s)
+        if any(ping.is_pulse for ping in messages(wire.Ping, node.run(0))):
+            sent_at.append(node.now)
+        assert not any(ping.is_pulse for ping in messages(wire.Ping, node.run(check_every_s - 0.001)))
+    assert {round(later - earlier, 1) for earlier, later in pairwise(sent_at)} == {5.0}
 
 
 def test_overloaded_node_stretches_its_probes_threefold_at_most_and_gossips_less() -> None:

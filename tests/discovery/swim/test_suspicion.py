@@ -424,4 +424,4 @@ def test_suspect_in_a_calm_pool_counts_as_seen_one_calm_interval_before() -> Non
     node.call(node.swim.set_idle, True)
     node.member(1).last_seen -= 500
     node.tell(2, accusation(2))
-    assert node.member(1).last_seen == node.now - 7
+    assert node.member(1).last_seen == node.now - 6.5
