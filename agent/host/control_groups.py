@@ -7,11 +7,13 @@ limit applies. An unreadable limit counts as no limit.
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
-from functools import lru_cache
+from collections.abc import Callable, Sequence
+from functools import lru_cache, partial
 from pathlib import Path
 
 import msgspec
+
+from agent.host.host_load import read_proc
 
 CGROUPS = Path("/sys/fs/cgroup")
 OWN_CGROUPS = Path("/proc/self/cgroup")
@@ -22,6 +24,9 @@ CACHE_KEYS = ("active_file", "inactive_file")
 
 In cgroup v1, the keys that include child cgroups have the prefix `total_`.
 """
+
+CpuClock = Callable[[], int | None]
+"""Returns the CPU time of a cgroup in microseconds, or None if it is unreadable."""
 
 
 class Limit(msgspec.Struct, frozen=True):
@@ -59,11 +64,13 @@ def cpu_limits(cgroups: Path = CGROUPS, own: Path = OWN_CGROUPS) -> list[Limit]:
     return limits
 
 
-def container_cpu_us(container_id: str, table: Path, cgroups: Path = CGROUPS) -> int | None:
-    """Returns the CPU time of a container, given /proc/PID/cgroup of one of its processes; None if unreadable."""
+def container_cpu_clock(container_id: str, table: Path, cgroups: Path = CGROUPS) -> CpuClock | None:
+    """Finds a container's CPU counter, given /proc/PID/cgroup of one of its processes. Returns None if it is unreadable."""
     groups = reversed(_own_and_parent_groups("cpu", cgroups, table))
-    times = (_cpu_used(group, is_v1, cgroups) for group, is_v1 in groups if container_id in group.name)
-    return next((used_us for used_us in times if used_us is not None), None)
+    clocks = (
+        partial(_cpu_used, group, is_v1, cgroups) for group, is_v1 in groups if container_id in group.name
+    )
+    return next((clock for clock in clocks if clock() is not None), None)
 
 
 def _own_and_parent_groups(controller: str, cgroups: Path, own: Path) -> Sequence[tuple[Path, bool]]:
@@ -125,6 +132,6 @@ def _cpu_used(group: Path, is_v1: bool, cgroups: Path) -> int | None:
 
 def _read_fields(path: Path) -> list[str]:
     try:
-        return path.read_text("ascii").split()
+        return read_proc(str(path)).decode("ascii").split()
     except (OSError, ValueError):
         return []

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from agent.chain.journal.service_rollup import Period, ServiceUsage
 from agent.chain.journal.usage_records import KEY, Usage, UsageWriter
-from agent.host.control_groups import container_cpu_us
+from agent.host.control_groups import CpuClock, container_cpu_clock
 from agent.host.services.largest_processes import TICKS_PER_SECOND, CounterReader, ProcessCounters
 from agent.host.services.process_owners import ProcessOwners
 from agent.host.services.process_table import Process, ProcessScan, read_process, read_text
@@ -87,6 +87,7 @@ class UsageSampler:
         self._names: dict[int, str] = {}
         self._container_ticks: dict[str, int] = {}
         """CPU time of each container's cgroup at the last scan, by container id."""
+        self._container_clocks: dict[str, CpuClock] = {}
         self._top = _Totals()
         self._services = _Totals()
         self._load = Vitals()
@@ -148,11 +149,14 @@ class UsageSampler:
                 members.setdefault(process.container, []).append(process)
         before = self._container_ticks
         self._container_ticks = {}
+        clocks = self._container_clocks
+        self._container_clocks = {}
         for container, processes in members.items():
             main = min(processes, key=lambda process: process.start)
-            used_us = container_cpu_us(container, Path(f"/proc/{main.pid}/cgroup"))
-            if used_us is None:
+            clock = clocks.get(container) or container_cpu_clock(container, Path(f"/proc/{main.pid}/cgroup"))
+            if clock is None or (used_us := clock()) is None:
                 continue
+            self._container_clocks[container] = clock
             total = self._container_ticks[container] = round(used_us * TICKS_PER_SECOND / 1e6)
             unseen = total - before.get(container, total) - sum(ticks.get(each.pid, 0) for each in processes)
             if unseen > 0:

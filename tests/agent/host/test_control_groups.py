@@ -9,7 +9,7 @@ import pytest
 
 from agent.host import vitals
 from agent.host.capacity import capacity
-from agent.host.control_groups import container_cpu_us, cpu_limits, memory_limits
+from agent.host.control_groups import container_cpu_clock, cpu_limits, memory_limits
 from agent.host.vitals import ProcessorLoad
 from tests.virtual_clock import VirtualClock
 
@@ -121,7 +121,7 @@ def test_cpu_of_the_processors_that_a_node_may_use_counts(
 )
 def test_cpu_time_of_a_container_is_that_of_its_outermost_cgroup(tmp_path, table, file, content) -> None:
     (tmp_path / "cgroup").write_text(table)
-    assert container_cpu_us("ID", tmp_path / "cgroup", tmp_path) is None
+    assert container_cpu_clock("ID", tmp_path / "cgroup", tmp_path) is None
     (tmp_path / file).parent.mkdir(parents=True)
     (tmp_path / file).write_text(content)
-    assert container_cpu_us("ID", tmp_path / "cgroup", tmp_path) == 7000
+    assert container_cpu_clock("ID", tmp_path / "cgroup", tmp_path)() == 7000

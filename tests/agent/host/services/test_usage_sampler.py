@@ -74,7 +74,9 @@ def test_time_of_docker_exec_counts_for_the_container_and_not_for_its_shim(monke
 
     monkeypatch.setattr(usage_sampler.CounterReader, "read", read)
     monkeypatch.setattr(usage_sampler, "read_process", lambda path, pid: {10: shim, 11: main}[pid])
-    monkeypatch.setattr(usage_sampler, "container_cpu_us", lambda container, table: cgroup_us.pop(0))
+    monkeypatch.setattr(
+        usage_sampler, "container_cpu_clock", lambda container, table: lambda: cgroup_us.pop(0)
+    )
     minutes: list[Period] = []
     sampler = UsageSampler(lambda scan: ProcessOwners(scan, {"id": "app"}, ()), minutes.append)
     asyncio.run(sampler.sample())
