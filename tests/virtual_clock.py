@@ -218,6 +218,7 @@ def virtual_clock(wall_s: float | None = None) -> Iterator[VirtualClock]:
             patches.setattr(socket.socket, "__init__", _open_without_delay)
             patches.setattr(ticker, "_BEGAN", 0.0)
             patches.setattr(ticker, "_is_idle", False)
+            patches.setattr(ticker, "_is_quiet", False)
             yield _current
     finally:
         _current = outer

@@ -16,6 +16,8 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from agent.host import host_load
 from agent.host.control_groups import CGROUPS, OWN_CGROUPS, Limit, cpu_limits, memory_limits
 from agent.host.temperature import ProcessorTemperature
@@ -23,7 +25,7 @@ from agent.host.traffic import Traffic
 from agent.system.files.path_calls import call_on_path
 from agent.system.processes.machine import machine
 from agent.system.runtime.tasks import Tasks, report_errors
-from agent.system.runtime.ticker import tick
+from agent.system.runtime.ticker import is_node_quiet, tick
 from discovery.member import Vitals
 
 logger = logging.getLogger(__name__)
@@ -33,6 +35,8 @@ SAMPLE_INTERVAL_S = 5.0
 FIRST_SAMPLE_S = 0.4
 DISK_INTERVAL_S = 30.0
 DISK_TIMEOUT_S = 0.1
+QUIET_DETAILS_S = 29.0
+"""Time for which a quiet node samples only CPU and memory, and repeats the other metrics."""
 FIND_LIMITS_EVERY_S = 60.0
 """Interval for checking for new cgroup limits while there are none."""
 CPU_FIRST_MIN_S = 0.05
@@ -73,6 +77,8 @@ class VitalsSampler:
         self._traffic = Traffic()
         self._sensor = ProcessorTemperature()
         self._fullest = fullest
+        self._details = Vitals()
+        self._details_at = -QUIET_DETAILS_S
         self.latest = Vitals()
 
     def start(self) -> None:
@@ -95,21 +101,31 @@ class VitalsSampler:
             await tick(self._interval_s)
 
     def _sample(self) -> Vitals:
-        """Returns the current metrics. CPU load and throughput are averages since the previous call."""
+        """Returns the current metrics. CPU load and throughput are averages since their previous reading."""
+        now = time.monotonic()
+        if not is_node_quiet() or now - self._details_at >= QUIET_DETAILS_S:
+            self._details = self._read_details()
+            self._details_at = now
         mem, swap = _memory_permille(self._memory)
         fullest_disk, fullest_mount = self._fullest() or (None, None)
-        received, sent = self._traffic.network()
-        read, written = self._traffic.drives()
-        celsius = self._sensor.read()
-        measured = Vitals(
+        measured = replace(
+            self._details,
             cpu=self._processors.permille(),
             mem=mem,
+            swap=swap,
             disk=self._disk,
             disk_budget=self._disk_budget,
             fullest_disk=fullest_disk,
             fullest_mount=fullest_mount,
+        )
+        return machine().vitals(measured)
+
+    def _read_details(self) -> Vitals:
+        received, sent = self._traffic.network()
+        read, written = self._traffic.drives()
+        celsius = self._sensor.read()
+        return Vitals(
             load=_load_hundredths(),
-            swap=swap,
             pressure_cpu=_pressure_permille("cpu"),
             pressure_mem=_pressure_permille("memory"),
             pressure_io=_pressure_permille("io"),
@@ -119,7 +135,6 @@ class VitalsSampler:
             read_bytes_s=read,
             write_bytes_s=written,
         )
-        return machine().vitals(measured)
 
     def _start_disk_reading(self) -> None:
         """Starts reading the disk usage in the background, if a reading is due and none is running."""

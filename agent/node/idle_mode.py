@@ -1,7 +1,8 @@
 """Puts a node into idle mode while the mesh is stable and no console is open, to save CPU time.
 
-In idle mode, periodic work runs less often (`agent.system.runtime.ticker`), and few gossip probes are sent. If there are no
-other meshes, the lease to publish this mesh isn't renewed either.
+In idle mode, periodic work runs less often (`agent.system.runtime.ticker`), and pulses replace most gossip probes. If
+there are no other meshes, the lease to publish this mesh isn't renewed either. While nothing happens on its host, an idle
+node is also quiet: most polls sleep until there is activity.
 
 Host failures are then detected by TCP keepalives to the few members that this node stays connected to, its sentinels.
 The kernel sends one keepalive per second, without waking the agent at either end.
@@ -12,9 +13,11 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Iterable
+from math import inf
 
 from agent.node.components import Components
-from agent.system.runtime import ticker
+from agent.system.clocks.steady_clock import CLOCK
+from agent.system.runtime import activity, ticker
 from discovery.lifecycle import State
 from discovery.links import Link
 from discovery.member import Member
@@ -23,16 +26,20 @@ from discovery.nat import is_behind_nat
 logger = logging.getLogger(__name__)
 
 IDLE_AFTER_S = 30.0
-CHECK_INTERVALS_S = (5.0, 1.0, 1.5, 2.0)
+QUIET_AFTER_S = 15.0
+CHECK_INTERVALS_S = (5.0, 1.0, 5 / 3, 2.5)
 """Interval between checks for silent hosts, indexed by the number of other live members (the last is for 3 or more).
 
-That many members also monitor each host. On average, the first of them checks half a second after it falls silent.
+That many members also monitor each host. On average, the first of them checks about half a second after it falls silent.
+Each interval divides 5 s, so that the checks share the wake-ups of other work.
 """
-EARLY_PROBE_SHARE = 0.9
-"""Share of that interval by which a routine probe may be sent early, so that it shares the wake-up of a check."""
+EARLY_PULSE_SHARE = 0.9
+"""Share of that interval by which a pulse may be sent early, so that it shares the wake-up of a check."""
+QUIET_CHECK_S = 4.5
+"""Minimum time between two checks for activity on a quiet node."""
 WATCHED_AFTER_S = 2.0
 """Time that a `watch` stream must be open to count as a console. `qd status` opens such a stream only briefly."""
-SILENT_S = 1.3
+SILENT_S = 1.2
 """Time without a packet, beyond the round trip, after which a keepalive counts as unanswered."""
 
 
@@ -48,6 +55,9 @@ class IdleMode:
         self._needs_probes = False
         self._is_idle = False
         self._idle_from_s = time.monotonic() + IDLE_AFTER_S
+        self._quiet_from_s = self._idle_from_s
+        self._checked_at = -inf
+        self._activity_stamp: object = None
         self._watched_links: dict[int, Link] = {}
         """The links on which the kernel sends keepalives, by the id of their sentinel."""
 
@@ -56,16 +66,25 @@ class IdleMode:
             while True:
                 interval_s = CHECK_INTERVALS_S[min(len(self._swim.present), len(CHECK_INTERVALS_S) - 1)]
                 now = time.monotonic()
-                self._swim.advance_idle_probe(EARLY_PROBE_SHARE * interval_s, now)
-                self._check(now)
+                if self._needs_check(now):
+                    self._check(now, interval_s)
                 await ticker.tick(interval_s)
         finally:
-            self._set_idle(False, time.monotonic())
+            self._set_mode(time.monotonic(), is_idle=False, is_quiet=False)
 
-    def _check(self, now: float) -> None:
+    def _needs_check(self, now: float) -> bool:
+        """Returns True unless this node is quiet and its members are fine. Then one check per pulse is enough."""
+        if not ticker.is_node_quiet() or self._changed_members or now >= self._checked_at + QUIET_CHECK_S:
+            return True
+        return any(self._is_silent(node, link) for node, link in self._watched_links.items())
+
+    def _check(self, now: float, interval_s: float) -> None:
         swim = self._swim
+        self._checked_at = now
+        swim.advance_pulse(EARLY_PULSE_SHARE * interval_s, now)
         self._announce_watchers(now)
-        if self._changed_members or swim.local.record is not self._own_record:
+        have_members_changed = bool(self._changed_members) or swim.local.record is not self._own_record
+        if have_members_changed:
             self._changed_members.clear()
             self._own_record = swim.local.record
             self._evaluate_members([swim.local, *swim.present.values()])
@@ -75,7 +94,28 @@ class IdleMode:
             swim.probe(node, now)
         if silent or self._is_mesh_busy or swim.awareness or self._components.workload.jobs.is_at_work:
             self._idle_from_s = now + IDLE_AFTER_S
-        self._set_idle(now >= self._idle_from_s, now)
+        if self._is_host_active() or have_members_changed or self._has_problem():
+            self._quiet_from_s = now + QUIET_AFTER_S
+        is_idle = now >= self._idle_from_s
+        self._set_mode(now, is_idle=is_idle, is_quiet=is_idle and now >= self._quiet_from_s)
+
+    def _is_host_active(self) -> bool:
+        """Returns True if the kernel has reported a change, this node has logged an event, or the clock was set.
+
+        A request for load metrics counts too, since a quiet node reads some of them less often.
+        """
+        before = self._activity_stamp
+        self._activity_stamp = (
+            self._components.resources.context.events.total,
+            self._swim.load_request_count,
+            round(time.time() - time.monotonic()),
+        )
+        return activity.has_occurred() or self._activity_stamp != before
+
+    def _has_problem(self) -> bool:
+        """Returns True if this node has a problem whose end only a poll or a push/pull can show."""
+        has_twin = bool(self._components.workload.chains.duplicates.problems())
+        return self._swim.local.state is not State.ALIVE or has_twin or bool(CLOCK.error_ms())
 
     def _announce_watchers(self, now: float) -> None:
         """Sets the gossiped flag `watched` while a console is attached here, which keeps the mesh out of idle mode."""
@@ -99,7 +139,7 @@ class IdleMode:
         member = self._swim.present.get(node)
         return member is not None and link.silent_s() > SILENT_S + (member.rtt_s or 0.0)
 
-    def _set_idle(self, is_idle: bool, now: float) -> None:
+    def _set_mode(self, now: float, *, is_idle: bool, is_quiet: bool) -> None:
         """Switches periodic work, federation and failure detection into or out of idle mode.
 
         Gossip probes are reduced only if TCP keepalives can detect failed hosts instead. The keepalives are sent on
@@ -111,6 +151,8 @@ class IdleMode:
         network = self._components.network
         swim = self._swim
         ticker.set_idle(is_idle)
+        ticker.set_quiet(is_quiet)
+        swim.set_quiet(is_quiet, now)
         network.federation.set_idle(is_idle and not self._needs_probes)
 
         # Normal probing continues while a member depends on it, UDP fails, or slow responses have raised the timeouts.

@@ -67,6 +67,7 @@ async def launch(components: Components, stack: ComponentStack) -> None:
     resources.times.end_step("engine")
 
     stack.add(workload.host_services)
+    stack.add(workload.failed_services)
     stack.add(workload.vitals)
     stack.add(resources.tasks)
     gossip.pool.start()

@@ -25,7 +25,7 @@ from agent.system.files.disk_threads import write_in_order
 from agent.system.runtime import heap
 from agent.system.runtime.shutdown import Shutdown
 from agent.system.runtime.tasks import report_errors
-from agent.system.runtime.ticker import longer_when_idle, tick
+from agent.system.runtime.ticker import fallback_tick, longer_when_idle, tick
 from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError
 from discovery.time_units import HOUR_S
@@ -57,6 +57,12 @@ class ProblemAnnouncer:
         self._components = components
         self._announced: object = None
         self._announced_s = -inf
+
+    async def run(self) -> None:
+        """Looks for changed problems until cancelled. A quiet node does so too, since any list can have a new problem."""
+        while True:
+            await self.check()
+            await tick(longer_when_idle(UPKEEP_S))
 
     async def check(self) -> None:
         """Sends an announcement if this node's problems have changed and any alert rule is active."""
@@ -129,15 +135,15 @@ def upkeep_loops(components: Components, member_events: MemberEvents) -> list[Ca
         network.nat.keep_links,
         network.publisher_routes.keep_links,
         partial(_maintain_disk, components),
-        ProblemAnnouncer(components).check,
     )
     return [
         partial(_greet_new_nodes, components),
         IdleMode(components).run,
+        ProblemAnnouncer(components).run,
         partial(_repeat, partial(_follow_clock, components), UPKEEP_S),
         partial(_repeat, partial(save_clock, components.resources.context.journal), SAVE_CLOCK_S),
         partial(_repeat, lambda: workload.snapshots.check(workload.engine.daemons.names()), UPKEEP_S),
-        *(partial(_repeat, step, UPKEEP_S, slower_when_idle=True) for step in frequent),
+        *(partial(_repeat, step, UPKEEP_S, sleep=fallback_tick) for step in frequent),
         partial(_repeat, network.seeds.save_members, SAVE_MEMBERS_S, immediately=False),
         partial(_repeat, heap.trim, TRIM_S, immediately=False),
         partial(_repeat, partial(delete_expired, components), CLEAN_S),
@@ -145,7 +151,11 @@ def upkeep_loops(components: Components, member_events: MemberEvents) -> list[Ca
 
 
 async def _repeat(
-    step: Callable[[], object], every_s: float, *, immediately: bool = True, slower_when_idle: bool = False
+    step: Callable[[], object],
+    every_s: float,
+    *,
+    immediately: bool = True,
+    sleep: Callable[[float], Awaitable[object]] = tick,
 ) -> None:
     if not immediately:
         await tick(every_s)
@@ -153,7 +163,7 @@ async def _repeat(
         result = step()
         if inspect.isawaitable(result):
             await result
-        await tick(longer_when_idle(every_s) if slower_when_idle else every_s)
+        await sleep(every_s)
 
 
 def _follow_clock(components: Components) -> None:
@@ -174,7 +184,7 @@ async def _greet_new_nodes(components: Components) -> None:
         if now - greeted_at >= (GREET_ALONE_S if is_alone else GREET_S):
             greeted_at = now
             components.network.seeds.greet_new(again=is_alone)
-        await tick(GREET_ALONE_S if is_alone else longer_when_idle(UPKEEP_S))
+        await (tick(GREET_ALONE_S) if is_alone else fallback_tick(UPKEEP_S))
 
 
 async def _maintain_disk(components: Components) -> None:

@@ -29,7 +29,7 @@ from agent.storage.replica_actions import ReplicaActions
 from agent.storage.replica_drop import ReplicaStore
 from agent.storage.scrub import BYTES_PER_S, Scrub
 from agent.system.runtime.tasks import Tasks
-from agent.system.runtime.ticker import longer_when_idle, tick
+from agent.system.runtime.ticker import fallback_tick, tick
 from discovery.error_log import log_and_continue, log_error
 from discovery.links import Handler
 from discovery.sshsig import SignerKey
@@ -342,7 +342,7 @@ class DataService:
 
     async def _update_periodically(self) -> None:
         while True:
-            await tick(UPDATE_INTERVAL_S if self.holdings.in_use else longer_when_idle(IDLE_INTERVAL_S))
+            await (tick(UPDATE_INTERVAL_S) if self.holdings.in_use else fallback_tick(IDLE_INTERVAL_S))
             try:
                 changed = self._changed_names
                 self._changed_names = set()

@@ -1,7 +1,7 @@
 """Sends status reports of this host to its neighbours, so that its last state can be read after it goes down.
 
 A report is sent every minute, and sooner after a new problem: nearly full memory or disk, a failed service, or a
-kernel error.
+kernel error. While nothing happens on the host and its load is steady, the last report is only renewed every five minutes.
 """
 
 from __future__ import annotations
@@ -33,6 +33,7 @@ from agent.protocol.rights import OBSERVE, OPERATE
 from agent.storage.last_copies import Copy, LastCopies
 from agent.system.runtime.event_log import wall_ms
 from agent.system.runtime.tasks import Tasks
+from agent.system.runtime.ticker import is_node_quiet
 from agent.text.masking import Source, mask
 from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError
@@ -45,6 +46,7 @@ PART = "last_seen"
 PADDED_BYTES = 2048
 """A report is padded to a multiple of this size, so that its file keeps its size and is overwritten in place."""
 INTERVAL_S = 60.0
+UNCHANGED_INTERVAL_S = 300.0
 NEW_PROBLEM_INTERVAL_S = 5.0
 """Minimum interval before a new problem triggers another report."""
 LOW_MEMORY_INTERVAL_S = 10.0
@@ -136,7 +138,14 @@ def report_excerpt(part: str, data: bytes) -> bytes | None:
     return msgspec.json.encode(msgspec.structs.replace(report, processes=largest, lines=report.lines[-1:]))
 
 
-def is_due(now: float, sent_at: float, problems: frozenset[str], reported: frozenset[str]) -> bool:
+def is_due(
+    now: float,
+    sent_at: float,
+    problems: frozenset[str],
+    reported: frozenset[str],
+    *,
+    has_changed: bool = True,
+) -> bool:
     """Returns True if the host's next status report is due. It is due sooner with a new problem or low memory.
 
     `problems` are the current problems, and `reported` are those in the last report, which was sent at `sent_at`.
@@ -144,7 +153,9 @@ def is_due(now: float, sent_at: float, problems: frozenset[str], reported: froze
     elapsed_s = now - sent_at
     if problems - reported and elapsed_s >= NEW_PROBLEM_INTERVAL_S:
         return True
-    return elapsed_s >= (LOW_MEMORY_INTERVAL_S if "memory" in problems else INTERVAL_S)
+    if "memory" in problems:
+        return elapsed_s >= LOW_MEMORY_INTERVAL_S
+    return elapsed_s >= (INTERVAL_S if has_changed else UNCHANGED_INTERVAL_S)
 
 
 def has_load_changed(now: Vitals, before: Vitals) -> bool:
@@ -182,7 +193,10 @@ class HostReporter:
         """The failed services whose logs are cached in `_service_lines`."""
         self._service_lines: list[ReportedLine] = []
         self._reported = frozenset[str]()
+        self._reported_load = Vitals()
         self._sent_at = float("-inf")
+        self._has_changed = True
+        """True if the host or its load has changed since the last report."""
         self._tasks = Tasks("reports")
         self.failed_services.polled.subscribe(self._set_failed_services)
 
@@ -199,9 +213,12 @@ class HostReporter:
             return
         problems = self._current_problems(vitals)
         now = time.monotonic()
-        if is_due(now, self._sent_at, problems, self._reported):
+        self._has_changed |= not is_node_quiet() or has_load_changed(vitals, self._reported_load)
+        if is_due(now, self._sent_at, problems, self._reported, has_changed=self._has_changed):
+            self._has_changed = False
             self._sent_at = now
             self._reported = problems
+            self._reported_load = vitals
             self._tasks.spawn(self._send(vitals))
 
     def _current_problems(self, vitals: Vitals) -> frozenset[str]:

@@ -43,7 +43,7 @@ from agent.chain.replication.store_upkeep import StoreUpkeep
 from agent.chain.verify import NODE_CHAIN, Feed, Head, RecordRef, RecordRun, in_spans
 from agent.system.runtime.event_log import wall_ms
 from agent.system.runtime.tasks import PEER_ERRORS, report_failure
-from agent.system.runtime.ticker import longer_when_idle, tick, tick_or_event
+from agent.system.runtime.ticker import fallback_tick, tick
 from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError, Refused, RemoteError
 from discovery.identity import id_text
@@ -520,7 +520,7 @@ class Replicator(FeedServer):
                 self._has_work.clear()
                 with log_and_ignore(logger, "maintaining the chains", Refused):
                     await self.tick()
-                if await tick_or_event(longer_when_idle(IDLE_TICK_S), self._has_work):
+                if await fallback_tick(IDLE_TICK_S, self._has_work):
                     await tick(TICK_S)
         finally:
             await self.stop()

@@ -9,6 +9,7 @@ import re
 import select
 from pathlib import Path
 
+from agent.system.files.inotify import CREATED, DELETED, FileWatcher
 from agent.system.files.mounts import MOUNTS, MOUNTS_OF_INIT, NETWORK_KINDS, host_mounts, read_mounts
 from agent.system.network.addresses import CONTAINER_BRIDGES, TEMPORARY, flagged_addresses
 from agent.system.network.interfaces import AddressWatch, interface_addresses
@@ -28,6 +29,7 @@ CONTAINER_MOUNTS = re.compile(
     r"/(?:var/lib/(?:docker|containers|containerd|kubelet|lxc|lxd|incus|machines)|run|snap|proc|sys|dev|tmp)(?:/.*)?"
 )
 BLOCK = "/sys/block"
+DEVICES = "/dev"
 
 
 def addresses() -> dict[str, str]:
@@ -76,19 +78,25 @@ def is_same_boot(one: str, other: str) -> bool:
 
 
 class InventoryWatch:
-    """Detects changes to addresses, mounts and block devices. It is polled, and so never wakes an idle process."""
+    """Detects changes to addresses, mounts and block devices. It is polled, and so never wakes an idle process.
+
+    A new address or device counts as activity. A mount does so as a unit of systemd, which excludes those of containers.
+    """
 
     def __init__(self) -> None:
         self._mounts_fd = -1
         self._poll = select.poll()
         self._addresses = AddressWatch()
         self._devices = _block_devices()
+        self._device_files = FileWatcher(CREATED | DELETED)
+        self._device_files.watch([DEVICES])
         with log_and_ignore(logger, "watching the mount table", OSError):
             self._mounts_fd = os.open(MOUNTS, os.O_RDONLY | os.O_CLOEXEC)
             self._poll.register(self._mounts_fd, select.POLLPRI | select.POLLERR)
 
     def changed(self) -> bool:
         """Returns True if an address, mount or block device may have changed since the previous call."""
+        self._device_files.has_changed()  # A full queue would report no further activity.
         devices = _block_devices()
         before = self._devices
         self._devices = devices

@@ -17,12 +17,12 @@ from agent.context.node_context import NodeContext
 from agent.host.changes.change import CHANGES_KIND, record_bodies
 from agent.host.changes.damper import Damper
 from agent.protocol.lists.listing import UnreadSource
-from agent.protocol.reading import unread_if_stuck
+from agent.protocol.reading import NEVER, unread_if_stuck
 from agent.system.files.disk_threads import run_on_disk
 from agent.system.files.path_calls import PathHangs, call_on_path
 from agent.system.processes.machine import machine
 from agent.system.runtime.event_log import wall_ms
-from agent.system.runtime.ticker import is_node_idle, next_tick_at
+from agent.system.runtime.ticker import fallback_tick, is_node_idle, is_node_quiet, next_tick_at
 from discovery.wording import some_names
 
 logger = logging.getLogger(__name__)
@@ -88,7 +88,12 @@ class ChangeTracker:
             if not is_node_idle() or self._may_have_changed():
                 await self.check()
             self._checked_at = time.monotonic()
-            await asyncio.sleep(next_at - clock())
+            if is_node_quiet() and not self._may_have_changed():
+                self._checked_at = NEVER  # A long sleep isn't a stuck scan.
+                await fallback_tick(CHECK_EVERY_S)
+                self._checked_at = time.monotonic()
+            else:
+                await asyncio.sleep(next_at - clock())
 
     def _may_have_changed(self) -> bool:
         if self._watch is None or self._lock.locked() or self._damper.is_due(wall_ms()):

@@ -1,6 +1,7 @@
-"""Polls for failed units, containers and guests outside the spec. They appear in `qd failures` and the node's status.
+"""Finds failed units, containers and guests outside the spec. They appear in `qd failures` and the node's status.
 
-Polling runs periodically in the background, and again when a client requests the list.
+The services are polled after one has started or stopped, when a client requests the list, and periodically, because some
+failures cause no event.
 """
 
 from __future__ import annotations
@@ -11,23 +12,30 @@ import logging
 import os
 import time
 from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
-from typing import TypedDict
+from typing import NamedTuple, TypedDict
 
 import msgspec
 
-from agent.host.services.containers.engine_sockets import FOLDERS, UNUSABLE_DOCKER_HOST, find_engines
+from agent.host.services.containers.engine_sockets import (
+    FOLDERS,
+    UNUSABLE_DOCKER_HOST,
+    engine_name,
+    find_engines,
+)
 from agent.host.services.host_services import HostServices
 from agent.host.services.service import FoundService, Service, is_only_noted
-from agent.host.services.systemd.systemd_dbus import runtime_folder
+from agent.host.services.service_events import ServiceEvents
+from agent.host.services.systemd.systemd_dbus import Bus, runtime_folder
 from agent.host.services.systemd.systemd_services import NO_SYSTEMD
-from agent.host.services.systemd.unit_crashes import units_changed_ns
+from agent.host.services.systemd.unit_crashes import unit_folders, units_changed_ns
 from agent.host.sysfs import sorted_glob
 from agent.protocol.lists.listing import Report, UnreadSource
 from agent.protocol.reading import unread_if_stuck
 from agent.system.files.path_calls import call_on_path
 from agent.system.runtime.event_log import wall_ms
-from agent.system.runtime.ticker import tick
+from agent.system.runtime.ticker import is_node_quiet
 from discovery.error_log import log_and_ignore
 from discovery.topic import Topic
 
@@ -35,9 +43,11 @@ logger = logging.getLogger(__name__)
 
 POLL_INTERVAL_S = 10.0
 CONTAINERS_INTERVAL_S = 30.0
-"""Interval of polling containers. Long, because after a change each container costs one request to its engine."""
+"""Interval of polling container engines, and everything on a quiet node. Only a poll detects a hung engine."""
 UNITS_INTERVAL_S = 60.0
 """Interval of polling systemd while no unit starts or stops. Only a poll detects a failed timer or socket."""
+UNSETTLED_S = 1.0
+"""Delay before Podman's containers are read again, while it is too early to tell whether one has failed."""
 STUCK_S = 180.0
 """Time without a completed poll after which the services are reported as unmonitored."""
 FRESH_S = 2.0
@@ -66,6 +76,16 @@ class ServiceFailure(TypedDict):
     from_replica: None
 
 
+class _Stamps(NamedTuple):
+    """The times at which a unit and a Podman container last started or stopped; None if unknown."""
+
+    units_ns: int | None = None
+    podman_ns: int | None = None
+    podman_sockets: Sequence[Path] = ()
+    """The engines that `podman_ns` covers."""
+    has_other_engine: bool = True
+
+
 class FailedServices:
     """Failed units and containers of one host.
 
@@ -84,6 +104,8 @@ class FailedServices:
         self.is_reporter = is_reporter
         self._on_change = on_change
         self._lock = asyncio.Lock()
+        self._events = ServiceEvents()
+        self._has_unit_events = False
         self._requested_poll: asyncio.Task[None] | None = None
         self._checked_at = float("-inf")
         self._containers_changed_ns: int | None = MUST_REREAD
@@ -100,13 +122,34 @@ class FailedServices:
 
     async def run(self) -> None:
         """Polls for failed services as long as the node runs."""
+        containers = self._host_services.containers
         while True:
             has_failed_container = any(not row.one_off and not is_only_noted(row) for row in self._containers)
             await self.check(force=has_failed_container)
+            self._events.follow_docker(containers.docker_sockets)
+            if containers.unsettled:
+                asyncio.get_running_loop().call_later(UNSETTLED_S, self._events.add, "container")
             await self._host_services.update_port_owners(
                 (self._units_changed_ns, self._containers_changed_ns)
             )
-            await tick(POLL_INTERVAL_S)
+            await self._events.wait(self._interval_s())
+
+    async def close(self) -> None:
+        await self._events.close()
+
+    def _interval_s(self) -> float:
+        """Returns the time until the next poll, which is longer while only an event can change the result."""
+        services = self._host_services
+        needs_polls = self._failed or services.has_guests or services.are_units_due or self._has_gap()
+        may_rest = is_node_quiet() and self._has_unit_events and not needs_polls
+        return CONTAINERS_INTERVAL_S if may_rest else POLL_INTERVAL_S
+
+    def _has_gap(self) -> bool:
+        return any(not each.is_absent for each in self._host_services.unread(None))
+
+    def _is_due(self, polled_at: float, every_s: float) -> bool:
+        """Returns True if waiting for the next poll would stretch the interval `every_s`."""
+        return time.monotonic() + self._interval_s() - FRESH_S > polled_at + every_s
 
     async def services(self) -> Report[Service]:
         """Returns the failed services as of the last poll. Waits for the first poll: an empty list would resolve alerts."""
@@ -167,7 +210,12 @@ class FailedServices:
     async def check(self, *, force: bool) -> None:
         """Polls for failed services, unless the last result is fresh. `force` overrides the regular polling intervals."""
         async with self._lock:
-            if time.monotonic() - self._checked_at > FRESH_S:
+            changed = self._events.take()
+            if "unit" in changed:
+                self._units_changed_ns = MUST_REREAD
+            if "container" in changed:
+                self._containers_changed_ns = MUST_REREAD
+            if changed or time.monotonic() - self._checked_at > FRESH_S:
                 services = await self._poll_failed(force) if self.is_reporter() else []
                 self._update(services)
                 self._checked_at = time.monotonic()
@@ -175,14 +223,12 @@ class FailedServices:
     async def _poll_failed(self, force: bool) -> list[Service]:
         """Polls the units and containers that are due, and returns the failed ones that the spec doesn't manage."""
         now = time.monotonic()
-        containers_ns = None
-        units_ns = None
+        stamps = _Stamps()
         with log_and_ignore(logger, "checking for started or stopped services", OSError):
-            containers_ns, units_ns = await call_on_path(
-                FOLDERS, lambda: (_containers_changed_ns(), units_changed_ns())
-            )
+            watch = partial(self._watch_folders, self._host_services.user_buses())
+            stamps = await call_on_path(FOLDERS, watch)
         await asyncio.gather(
-            self._poll_containers(containers_ns, now, force), self._poll_units(units_ns, now, force)
+            self._poll_containers(stamps, now, force), self._poll_units(stamps.units_ns, now, force)
         )
         # Guests are read last, so that a guest is known to be down when its unit is seen as failed.
         guests = await self._host_services.failed_guests(force=force or any(unit.bad for unit in self._units))
@@ -194,17 +240,30 @@ class FailedServices:
                 rows.append(msgspec.structs.replace(row, wanted_as=daemon))
         return rows
 
-    async def _poll_containers(self, changed_ns: int | None, now: float, force: bool) -> None:
+    def _watch_folders(self, user_buses: Sequence[Bus]) -> _Stamps:
+        """Renews the watches on the folders of systemd and Podman, and returns their times. Does blocking I/O."""
+        self._has_unit_events = self._events.watch_folders("unit", unit_folders(user_buses))
+        sockets = find_engines(explain_missing=False).found
+        podman_sockets = [socket for socket in sockets if engine_name(socket) == "podman"]
+        folders = _podman_folders(podman_sockets)
+        if folders is None:
+            return _Stamps(units_changed_ns())
+        self._events.watch_folders("container", folders)
+        return _Stamps(
+            units_changed_ns(), _last_change_ns(folders), podman_sockets, sockets != podman_sockets
+        )
+
+    async def _poll_containers(self, stamps: _Stamps, now: float, force: bool) -> None:
         """Rereads the failed containers if they may have changed.
 
-        `changed_ns` is the time at which a container last started or exited, from the mtimes of Podman's directories. A
-        new value triggers a read. If the time is unknown (None) or could miss a change, the containers are also read
-        every CONTAINERS_INTERVAL_S. `force` skips the wait for that interval.
+        An event or a new time of Podman's folders triggers a read. If these could miss a change, the containers are also
+        compared every CONTAINERS_INTERVAL_S. `force` skips the wait for that interval.
         """
         containers = self._host_services.containers
-        needs_polling = changed_ns is None or containers.needs_polling
-        is_due = force or now - self._containers_at >= CONTAINERS_INTERVAL_S
-        if not needs_polling and now - self._pinged_at >= CONTAINERS_INTERVAL_S:
+        changed_ns = stamps.podman_ns
+        needs_polling = stamps.has_other_engine or containers.needs_polling
+        is_due = force or self._is_due(self._containers_at, CONTAINERS_INTERVAL_S)
+        if not needs_polling and self._is_due(self._pinged_at, CONTAINERS_INTERVAL_S):
             # Neither `podman start` of a failed container nor a hung engine changes a directory.
             may_run_again = any(row.failing for row in self._containers)
             needs_polling = may_run_again or await containers.has_unresponsive_engine()
@@ -216,17 +275,18 @@ class FailedServices:
         has_changed = changed_ns != self._containers_changed_ns or is_outdated
         if has_changed or (needs_polling and is_due):
             self._containers_at = now
-            self._containers = await self._host_services.failed_containers(force=force or has_changed)
+            followed = {**dict.fromkeys(stamps.podman_sockets), **self._events.followed()}
+            self._containers = await self._host_services.failed_containers(
+                force=force or has_changed, followed=followed
+            )
             # Right after a container's exit, it is too early to tell whether it failed, so the next poll rereads it.
             self._containers_changed_ns = MUST_REREAD if containers.unsettled else changed_ns
 
     async def _poll_units(self, changed_ns: int | None, now: float, force: bool) -> None:
         """Rereads the failed units if they may have changed. `changed_ns` is when a unit last started or stopped."""
         is_unchanged = changed_ns is not None and changed_ns == self._units_changed_ns
-        has_problem = not all(map(is_only_noted, self._units)) or any(
-            not each.is_absent for each in self._host_services.unread(None)
-        )
-        is_due = force or now - self._units_at >= UNITS_INTERVAL_S or self._host_services.are_units_due
+        has_problem = not all(map(is_only_noted, self._units)) or self._has_gap()
+        is_due = force or self._is_due(self._units_at, UNITS_INTERVAL_S) or self._host_services.are_units_due
         if is_due or has_problem or not is_unchanged:
             self._units = await self._host_services.failed_units(is_unchanged=is_unchanged and not force)
             self._units_changed_ns = changed_ns
@@ -265,26 +325,23 @@ class FailedServices:
             self._on_change(list(self._failed))
 
 
-def _containers_changed_ns() -> int | None:
-    """Returns when a Podman container was last created, removed, started or exited, from directory mtimes.
+def _podman_folders(podman_sockets: Sequence[Path]) -> list[Path] | None:
+    """Returns the folders that change when a Podman container is created, removed, started or exits.
 
-    Returns None if the host has another engine, which must be polled. Polling Podman is avoided, because each request
-    starts its service and adds lines to the journal.
+    Returns None if they are private to another user, whose Podman must be polled. Polling Podman is avoided, because each
+    request starts its service and adds lines to the journal.
     """
-    sockets = find_engines(explain_missing=False).found
-    if any("podman" not in str(path) for path in sockets):
-        return None
     if os.geteuid() == 0:
-        exits = PODMAN_EXITS
-        containers = PODMAN_CONTAINERS
-    elif not all(path.is_relative_to(runtime_folder()) for path in sockets):
-        return None  # The directories of another user's Podman are private.
-    else:
-        exits = runtime_folder() / "libpod/tmp/exits"
-        containers = runtime_folder() / "containers"
+        return [PODMAN_EXITS, *sorted_glob(PODMAN_CONTAINERS, "*-containers")]
+    runtime = runtime_folder()
+    if all(socket.is_relative_to(runtime) for socket in podman_sockets):
+        return [runtime / "libpod/tmp/exits", *sorted_glob(runtime / "containers", "*-containers")]
+    return None
 
+
+def _last_change_ns(folders: Sequence[Path]) -> int:
     changed_ns = 0
-    for folder in (exits, *sorted_glob(containers, "*-containers")):
+    for folder in folders:
         with contextlib.suppress(OSError):
             changed_ns = max(changed_ns, folder.stat().st_mtime_ns)
     return changed_ns

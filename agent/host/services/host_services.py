@@ -10,6 +10,7 @@ import re
 import time
 from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
 from functools import cached_property
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -47,6 +48,7 @@ from agent.host.services.service import (
 )
 from agent.host.services.service_lookup import ServiceLookup
 from agent.host.services.systemd.run_history import RunHistory
+from agent.host.services.systemd.systemd_dbus import Bus
 from agent.host.services.systemd.systemd_services import SystemdServices
 from agent.host.services.systemd.unit_control import check_controllable
 from agent.host.services.systemd.user_units import UserUnits
@@ -308,9 +310,11 @@ class HostServices:
         failed = await self._users.failed(system, is_unchanged=is_unchanged)
         return self._failing.evaluate(failed, time.monotonic(), ("unit",))
 
-    async def failed_containers(self, *, force: bool = True) -> list[Service]:
-        """Returns the containers that crashed, or whose health check fails. `force` inspects even unchanged ones."""
-        failed = await self.containers.failed(force=force)
+    async def failed_containers(
+        self, *, force: bool = True, followed: Mapping[Path, object] = {}
+    ) -> list[Service]:
+        """Returns the containers that crashed, or whose health check fails. See `Containers.failed` for the arguments."""
+        failed = await self.containers.failed(force=force, followed=followed)
         return self._failing.evaluate(failed, time.monotonic(), ("container",))
 
     async def failed_guests(self, *, force: bool = True) -> list[Service]:
@@ -386,6 +390,14 @@ class HostServices:
     def are_units_due(self) -> bool:
         """True if systemd should be polled now, even if no unit has started or stopped."""
         return self._units.is_due or self._users.is_due
+
+    @property
+    def has_guests(self) -> bool:
+        return self._guests.has_hypervisor
+
+    def user_buses(self) -> list[Bus]:
+        """Returns the systemd address of each lingering user, as of the last poll."""
+        return self._users.buses()
 
     async def find(self, args: ServiceArgs) -> FoundService:
         """Resolves `NAME` or `KIND:NAME` to a unit, container or guest, as `ServiceLookup.find` does."""

@@ -22,7 +22,7 @@ from agent.mesh.admission.key_rotation import KeyRotation
 from agent.mesh.admission.keyring import key_checksum
 from agent.mesh.network.seeds import Seeds
 from agent.protocol.api.doctor import DoctorCheck
-from agent.system.runtime.ticker import longer_when_idle, tick
+from agent.system.runtime.ticker import fallback_tick
 from discovery.errors import LocalError
 from discovery.identity import NODE_NAME
 from discovery.member import Addr, addr_text
@@ -94,7 +94,7 @@ class NameConflicts:
             return
         self._port.attach(self)
         while True:
-            await tick(longer_when_idle(CHECK_S))
+            await fallback_tick(CHECK_S)
             now = time.monotonic()
             self._probed_at = {
                 addr: at for addr, at in self._probed_at.items() if now - at < PROBE_INTERVAL_S

@@ -27,7 +27,7 @@ from agent.protocol.settings.option_parsers import host_port
 from agent.system.home import RunEntry, read_private, read_secret
 from agent.system.network import addresses
 from agent.system.runtime.tasks import PEER_ERRORS, Tasks
-from agent.system.runtime.ticker import longer_when_idle, tick
+from agent.system.runtime.ticker import fallback_tick, tick
 from discovery.directory import Directory
 from discovery.error_log import log_and_ignore
 from discovery.errors import LocalError, QuarterdeckError, Refused
@@ -358,7 +358,7 @@ class NodeBackbone:
             # Wait for the next round.
             greeted_at = time.monotonic()
             while self._pool is not None and time.monotonic() - greeted_at < GREET_EVERY_S:
-                await tick(POLL_S if addrs else longer_when_idle(LONE_POLL_S))
+                await (tick(POLL_S) if addrs else fallback_tick(LONE_POLL_S))
                 is_alone = not any(member.present for member in self._pool.members.values())
                 if is_alone or self._has_new_candidate():
                     break

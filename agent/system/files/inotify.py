@@ -10,6 +10,8 @@ import select
 import struct
 from collections.abc import Iterable, Iterator
 
+from agent.system.runtime import activity
+
 MODIFIED = 0x02
 MOVED_FROM = 0x40
 MOVED_TO = 0x80
@@ -36,7 +38,7 @@ def _libc() -> ctypes.CDLL:
 
 
 class FileWatcher:
-    """Watches folders for changes. The caller polls it, so a change never wakes the process."""
+    """Watches folders for changes. The caller polls it. A change ends a node's quiet state, which resumes the polls."""
 
     def __init__(self, mask: int = MASK) -> None:
         self._fd = -1
@@ -48,6 +50,10 @@ class FileWatcher:
         if self._fd >= 0:
             os.close(self._fd)
 
+    def fileno(self) -> int:
+        """Returns the descriptor that is readable after a change, or -1 if nothing is watched."""
+        return self._fd
+
     def watch(self, folders: Iterable[str], name: str = "", mask: int = 0) -> bool:
         """Starts watching folders, without their subfolders.
 
@@ -58,8 +64,9 @@ class FileWatcher:
             libc = _libc()
             if self._fd < 0:
                 self._fd = libc.inotify_init1(os.O_NONBLOCK | os.O_CLOEXEC)
-            if self._fd < 0:
-                return False
+                if self._fd < 0:
+                    return False
+                activity.add_source(self._fd)
             for folder in folders:
                 watch_id = libc.inotify_add_watch(self._fd, os.fsencode(folder), mask or self._mask)
                 if watch_id < 0:

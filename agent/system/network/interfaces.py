@@ -11,6 +11,8 @@ import socket
 import subprocess
 from collections.abc import Iterator
 
+from agent.system.runtime import activity
+
 logger = logging.getLogger(__name__)
 
 Address = ipaddress.IPv4Address | ipaddress.IPv6Address
@@ -32,6 +34,7 @@ class AddressWatch:
         try:
             self._netlink = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK)
             self._netlink.bind((0, _ADDRESS_GROUPS))
+            activity.add_source(self._netlink.fileno())
         except OSError as error:
             logger.debug("can't subscribe to address changes: %s", type(error).__name__)
             self.close()

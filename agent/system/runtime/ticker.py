@@ -1,6 +1,9 @@
 """Aligns the periodic work of all components to shared ticks, because a wake-up costs more than most idle work.
 
 Ticks are counted from the start of each process, so processes on the same host don't wake up together.
+
+A node is *idle* while its mesh is stable, and *quiet* if nothing has happened on its host either. `agent.node.idle_mode`
+decides both.
 """
 
 from __future__ import annotations
@@ -16,7 +19,11 @@ os.register_at_fork(after_in_child=lambda: globals().update(_BEGAN=time.monotoni
 _SOONEST = 0.9
 """Minimum time until the next tick, as a fraction of the interval. Work that ran late therefore skips a tick."""
 IDLE_MULTIPLIER = 3
+QUIET_EVERY_S = 60.0
+"""Interval of fallback polls on a quiet node, in case the kernel hasn't reported a change."""
 _is_idle = False
+_is_quiet = False
+_quiet_sleepers: set[asyncio.Event] = set()
 
 
 def set_idle(is_idle: bool) -> None:
@@ -24,8 +31,20 @@ def set_idle(is_idle: bool) -> None:
     _is_idle = is_idle
 
 
+def set_quiet(is_quiet: bool) -> None:
+    global _is_quiet
+    if _is_quiet and not is_quiet:
+        for sleeper in _quiet_sleepers:
+            sleeper.set()
+    _is_quiet = is_quiet
+
+
 def is_node_idle() -> bool:
     return _is_idle
+
+
+def is_node_quiet() -> bool:
+    return _is_quiet
 
 
 def longer_when_idle(every_s: float) -> float:
@@ -76,3 +95,23 @@ async def tick_or_event(every_s: float, event: asyncio.Event) -> bool:
     finally:
         timer.cancel()
     return loop.time() < tick_at
+
+
+async def fallback_tick(every_s: float, event: asyncio.Event | None = None) -> bool:
+    """Sleeps until a fallback poll is due or `event` is set. Returns True if the sleep ended early.
+
+    The interval is `every_s`, and longer on an idle node. A quiet node sleeps until something happens.
+    """
+    event = event or asyncio.Event()
+    if _is_quiet:
+        return await tick_while_quiet(QUIET_EVERY_S, event)
+    return await tick_or_event(longer_when_idle(every_s), event)
+
+
+async def tick_while_quiet(every_s: float, event: asyncio.Event) -> bool:
+    """Sleeps like `tick_or_event`, but also wakes up when the node stops being quiet."""
+    _quiet_sleepers.add(event)
+    try:
+        return await tick_or_event(every_s, event)
+    finally:
+        _quiet_sleepers.discard(event)

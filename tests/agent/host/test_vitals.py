@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import threading
 from pathlib import Path
 
@@ -111,3 +112,14 @@ def test_disk_of_a_missing_home_is_that_of_its_parent(tmp_path: Path) -> None:
 )
 def test_permille_is_clamped(percent: float, expected: int) -> None:
     assert permille(percent) == expected
+
+
+def test_quiet_node_samples_memory_each_time_and_the_other_metrics_every_thirty_seconds(monkeypatch):
+    loads = itertools.count()
+    percents = itertools.count()
+    monkeypatch.setattr(vitals, "_load_hundredths", lambda: next(loads))
+    monkeypatch.setattr(vitals, "_memory_permille", lambda limits: (next(percents), 0))
+    monkeypatch.setattr(vitals, "is_node_quiet", lambda: True)
+    seen, _ = asyncio.run(samples(10))
+    assert len({sample.mem for sample in seen}) == 10
+    assert len({sample.load for sample in seen}) == 2

@@ -51,6 +51,13 @@ def test_report_is_due_each_minute_and_soon_after_new_trouble(
 
 
 @pytest.mark.parametrize(
+    ("passed_s", "trouble", "due"), [(299, set(), False), (300, set(), True), (5, {"disk"}, True)]
+)
+def test_unchanged_report_is_due_after_five_minutes_or_with_new_trouble(passed_s, trouble, due):
+    assert is_due(100 + passed_s, 100, frozenset(trouble), frozenset(), has_changed=False) is due
+
+
+@pytest.mark.parametrize(
     ("now", "before", "grown"),
     [
         (Vitals(cpu=100, mem=500), Vitals(cpu=199, mem=401), False),
@@ -77,7 +84,7 @@ def test_report_has_the_services_and_failures_of_the_host(
     socket_folder, monkeypatch, has_crashed, metrics_only, states, reasons
 ):
     monkeypatch.setenv("DBUS_SYSTEM_BUS_ADDRESS", f"unix:path={socket_folder}/none")
-    monkeypatch.setattr(failed_services, "_containers_changed_ns", lambda: None)
+    monkeypatch.setattr(failed_services, "_podman_folders", lambda sockets: None)
     services = HostServices({"node": "n1"}, daemons=list, adopted=dict, stopped_by=lambda name: None)
     failed = failed_services.FailedServices(services, is_reporter=lambda: True, on_change=lambda names: None)
 

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os
 import time
-from collections.abc import AsyncIterator, Callable, Set
+from collections.abc import AsyncIterator, Callable, Mapping, Set
 from functools import partial
 from math import inf
 from pathlib import Path
@@ -38,6 +37,7 @@ from agent.host.services.containers.container_state import (
 from agent.host.services.containers.container_units import (
     BootRules,
     has_program,
+    is_asleep,
     read_boot_rules,
     running_engines,
     was_stopped_cleanly,
@@ -67,7 +67,6 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-PODMAN_SERVICE = "/sys/fs/cgroup/system.slice/podman.service"
 LIST_TIMEOUT_S = 3.0
 """Timeout for listing containers or looking one up. After a timeout, the host's other services are still shown."""
 LOGS_BUDGET_S = 2.0
@@ -138,6 +137,8 @@ class Containers:
         """The running containers that publish ports, as of the last poll."""
         self.names: dict[str, str] = {}
         """Name of each container as of the last poll, by container id."""
+        self.docker_sockets: set[Path] = set()
+        """The sockets at which Docker, not Podman, responded to the last poll."""
         self._discovery = Reading[list[UnreadSource]](ANY_ENGINE, [])
         """Result of engine discovery: an entry for each engine that is stopped or that the agent may not access."""
         self._engines: dict[Path, Reading[list[_CachedContainer]]] = {}
@@ -228,6 +229,7 @@ class Containers:
         reading = self._engines.get(socket)
         if reading is None:  # a concurrent poll has dropped the engine
             return
+        self.docker_sockets.discard(socket)
         try:
             if engine is None:
                 raise Unreachable(f"{reading.source}: it has stopped; {status_hint(socket)}")
@@ -239,6 +241,8 @@ class Containers:
             raise
 
         self._watched_ends.mark_engine_up(socket)
+        if not engine.is_libpod:
+            self.docker_sockets.add(socket)
         if socket not in self._had_program:
             self._had_program[socket] = await has_program(engine.name)
         unsettled = {each.name for each in containers if _is_unsettled(each)}
@@ -342,8 +346,8 @@ class Containers:
             engine = DockerApi(socket)
             if reading.reason:  # already known to be unreadable
                 continue
-            if engine.is_podman and not os.path.isdir(PODMAN_SERVICE):  # noqa: PTH112
-                continue  # a request would start Podman's socket-activated service
+            if is_asleep(engine):
+                continue
             try:
                 async with asyncio.timeout(LIST_TIMEOUT_S):
                     await engine.get("/containers/json", limit="1")
@@ -364,12 +368,13 @@ class Containers:
             await self.rows()
         return self.unread() if ids - self.names.keys() else []
 
-    async def failed(self, *, force: bool = True) -> list[Service]:
+    async def failed(self, *, force: bool = True, followed: Mapping[Path, object] = {}) -> list[Service]:
         """Returns the containers that crashed, are unexpectedly down or unhealthy, or have a notice like "paused".
 
-        Without `force`, the previous result is reused if the engines' lists show no change.
+        Without `force`, the previous result is reused if the engines' lists show no change. `followed` has the
+        engines whose changes make the caller pass `force`, each with the identity of the caller's subscription.
         """
-        if not (force or self._needs_inspection() or await self._may_have_changed()):
+        if not (force or self._needs_inspection() or await self._may_have_changed(followed)):
             return self._failed
         await self.rows(READ_TIMEOUT_S + 1)
         if self._needs_inspection():
@@ -388,12 +393,14 @@ class Containers:
         is_swarm_manager = any(swarm.manager.value is not None for swarm in self._swarms.values())
         return is_stale or is_swarm_manager or self._has_grace_ended() or self._has_unreported_change()
 
-    async def _may_have_changed(self) -> bool:
+    async def _may_have_changed(self, followed: Mapping[Path, object]) -> bool:
         from agent.host.services.containers.container_changes import ContainerChanges  # lazy: needs an engine
 
         self._changes = self._changes or ContainerChanges()
-        listed = (each for reading in self._engines.values() for each in reading.value)
-        return await self._changes.may_have_changed({each.id for each in listed if each.row.health_check})
+        rows = {
+            socket: {each.id: each.row for each in reading.value} for socket, reading in self._engines.items()
+        }
+        return await self._changes.may_have_changed(rows, followed)
 
     async def _describe_all(self, engine: DockerApi, listed: list[Container]) -> list[_CachedContainer]:
         """Builds the service row of each inspected container of one engine."""

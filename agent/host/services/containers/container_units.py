@@ -30,6 +30,7 @@ DOCKER_POLICIES = frozenset({"always", "unless-stopped"})
 """Restart policies that Docker follows when it starts."""
 DOCKER_SERVICE = "docker.service"
 DOCKER_UNITS = (DOCKER_SERVICE, "docker.socket")
+PODMAN_SERVICE = "/sys/fs/cgroup/system.slice/podman.service"
 PODMAN_UNIT = "podman-restart.service"
 """Unit that applies Podman's restart policies at boot. Podman has no daemon that would do so."""
 
@@ -68,6 +69,11 @@ async def running_engines(*, first_start: bool = False) -> RunningEngines:
         reason = "docker is stopped, so its containers are not shown; `systemctl start docker` starts it"
         gaps = [*gaps, UnreadSource("docker", reason, is_absent=True)]
     return RunningEngines(engines, gaps, are_all_running)
+
+
+def is_asleep(engine: DockerApi) -> bool:
+    """Returns True if a request would start Podman's socket-activated service."""
+    return engine.is_podman and not os.path.isdir(PODMAN_SERVICE)  # noqa: PTH112
 
 
 async def has_program(engine: str) -> bool:

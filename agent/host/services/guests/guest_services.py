@@ -43,6 +43,10 @@ class Guests:
         self._watches: dict[str, HypervisorWatch] = {}
         self._detected_at = NEVER
 
+    @property
+    def has_hypervisor(self) -> bool:
+        return bool(self._watches)
+
     async def rows(self) -> Report[Service]:
         """Lists all guests. For a hypervisor that can't be read, returns its last known guests."""
         await self._detect()

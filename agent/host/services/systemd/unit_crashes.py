@@ -11,6 +11,7 @@ import contextlib
 import logging
 import os
 import re
+from collections.abc import Iterable
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
@@ -129,11 +130,16 @@ def _units_folder(*, own: bool) -> Path:
     return (runtime_folder() if own else SYSTEM_RUNTIME_FOLDER) / "systemd/units"
 
 
+def unit_folders(user_buses: Iterable[Bus] = ()) -> list[Path]:
+    """Returns the directories that change when a unit starts or stops, also for other users. Does blocking I/O."""
+    has_user_manager = os.geteuid() != 0 and os.access(runtime_folder(), os.X_OK)
+    return [*(_units_folder(own=own) for own in {False, has_user_manager}), *map(_folder_of, user_buses)]
+
+
 def units_changed_ns() -> int | None:
     """Returns when any unit last started or stopped, from a directory's mtime; None if unreadable. Does blocking I/O."""
-    has_user_manager = os.geteuid() != 0 and os.access(runtime_folder(), os.X_OK)
     with contextlib.suppress(OSError):
-        return max(_units_folder(own=own).stat().st_mtime_ns for own in {False, has_user_manager})
+        return max(folder.stat().st_mtime_ns for folder in unit_folders())
     return None
 
 

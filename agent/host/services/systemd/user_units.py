@@ -77,6 +77,9 @@ class UserUnits:
     def is_due(self) -> bool:
         return any(each.is_due for each in self._managers.values())
 
+    def buses(self) -> list[Bus]:
+        return [each.bus for each in self._managers.values()]
+
     def manager_of(self, name: str) -> UserManager | None:
         """Returns the reader of the user's systemd instance for a name of the form `USER+UNIT`; None for any other name."""
         return self._managers.get(name.rpartition(USER_SEPARATOR)[0])

@@ -167,11 +167,11 @@ class FakeEngine:
 
 @contextlib.asynccontextmanager
 async def container_engine(
-    place: Path, monkeypatch: pytest.MonkeyPatch, timeout_s: float = 60
+    place: Path, monkeypatch: pytest.MonkeyPatch, timeout_s: float = 60, name: str = "podman"
 ) -> AsyncIterator[FakeEngine]:
     there = FakeEngine()
-    server = await asyncio.start_unix_server(there.serve, place / "podman.sock")
-    monkeypatch.setenv("DOCKER_HOST", f"unix://{place}/podman.sock")
+    server = await asyncio.start_unix_server(there.serve, place / f"{name}.sock")
+    monkeypatch.setenv("DOCKER_HOST", f"unix://{place}/{name}.sock")
     monkeypatch.setenv("DBUS_SYSTEM_BUS_ADDRESS", f"unix:path={place}/no-systemd")
     try:
         async with asyncio.timeout(timeout_s):

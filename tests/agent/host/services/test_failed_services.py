@@ -22,7 +22,7 @@ def test_failed_container_stays_listed_while_its_engine_gives_no_answer(
 ) -> None:
     monkeypatch.setenv("DBUS_SYSTEM_BUS_ADDRESS", f"unix:path={socket_folder}/none")
     monkeypatch.setattr(failed_services, "FRESH_S", 0.0)
-    monkeypatch.setattr(failed_services, "_containers_changed_ns", lambda: None)
+    monkeypatch.setattr(failed_services, "_podman_folders", lambda sockets: None)
     changes: list[list[tuple[str, str]]] = []
     services = HostServices({"node": "n1"}, daemons=list, adopted=dict, stopped_by=lambda name: None)
     failed = FailedServices(
@@ -50,7 +50,7 @@ def test_failed_container_stays_listed_while_its_engine_gives_no_answer(
 
 def test_failure_ends_when_another_request_sees_the_container_run(socket_folder, monkeypatch):
     monkeypatch.setattr(failed_services, "FRESH_S", 0.0)
-    monkeypatch.setattr(failed_services, "_containers_changed_ns", lambda: 1)  # as with `podman start`
+    monkeypatch.setattr(failed_services, "_podman_folders", lambda sockets: [])  # as with `podman start`
     services = HostServices({"node": "n1"}, daemons=list, adopted=dict, stopped_by=lambda name: None)
     failed = FailedServices(services, is_reporter=lambda: True, on_change=lambda names: None)
 
@@ -96,7 +96,7 @@ def test_systemd_is_asked_again_only_after_a_unit_started_or_ended_or_while_one_
     monkeypatch.setenv("XDG_RUNTIME_DIR", str(tmp_path))
     monkeypatch.setattr(unit_crashes, "SYSTEM_RUNTIME_FOLDER", tmp_path)
     monkeypatch.setattr(failed_services, "FRESH_S", -1.0)
-    monkeypatch.setattr(failed_services, "_containers_changed_ns", lambda: -1)
+    monkeypatch.setattr(failed_services, "_podman_folders", lambda sockets: [])
     in_systemd: list[Service] = []
 
     class Host(HostServices):

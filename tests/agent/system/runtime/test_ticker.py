@@ -6,10 +6,12 @@ import asyncio
 import time
 from unittest.mock import patch
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from agent.system.runtime.ticker import next_tick_at, tick, tick_or_event
+from agent.system.runtime import ticker
+from agent.system.runtime.ticker import fallback_tick, next_tick_at, tick, tick_or_event
 
 
 @given(st.floats(0, 1e6), st.sampled_from([0.5, 1.0, 3.0, 5.0, 60.0]))
@@ -56,3 +58,30 @@ def test_event_ends_the_sleep_before_its_time() -> None:
         return timed_out, await tick_or_event(3600.0, event)
 
     assert asyncio.run(run()) == (True, True)
+
+
+@pytest.mark.parametrize(
+    ("is_idle", "is_quiet", "every_s"), [(False, False, 5), (True, False, 15), (True, True, 60)]
+)
+def test_fallback_poll_slows_down_with_the_node(is_idle, is_quiet, every_s):
+    async def interval_s():
+        ticker.set_idle(is_idle)
+        ticker.set_quiet(is_quiet)
+        await fallback_tick(5.0)
+        began = time.monotonic()
+        await fallback_tick(5.0)
+        return time.monotonic() - began
+
+    assert round(asyncio.run(interval_s())) == every_s
+
+
+def test_fallback_poll_wakes_only_when_the_quiet_ends():
+    async def slept_s(was_quiet):
+        ticker.set_quiet(was_quiet)
+        began = time.monotonic()
+        asyncio.get_running_loop().call_later(1, ticker.set_quiet, False)
+        await ticker.tick_while_quiet(60.0, asyncio.Event())
+        return time.monotonic() - began
+
+    assert round(asyncio.run(slept_s(was_quiet=True))) == 1
+    assert asyncio.run(slept_s(was_quiet=False)) > 50

@@ -1,0 +1,39 @@
+"""Collects the kernel's notifications about this host, so that one system call shows whether anything has happened.
+
+The owner of each descriptor still reads it. An agent stays awake for a while after any activity (`agent.node.idle_mode`).
+"""
+
+from __future__ import annotations
+
+import functools
+import os
+import select
+
+_is_noted = False
+
+
+@functools.cache
+def _sources() -> select.epoll:
+    return select.epoll()
+
+
+os.register_at_fork(after_in_child=_sources.cache_clear)
+
+
+def add_source(fd: int) -> None:
+    """Counts new data on `fd` as activity, until the descriptor is closed. Any thread may call this."""
+    _sources().register(fd, select.EPOLLIN | select.EPOLLET)
+
+
+def note() -> None:
+    """Records activity for an owner that reads its source at once. Data that has been read no longer counts."""
+    global _is_noted
+    _is_noted = True
+
+
+def has_occurred() -> bool:
+    """Returns True if there has been activity since the last call."""
+    global _is_noted
+    was_noted = _is_noted
+    _is_noted = False
+    return bool(_sources().poll(0)) or was_noted
