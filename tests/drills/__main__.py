@@ -20,6 +20,7 @@ from pathlib import Path
 
 import pytest
 
+from agent.node.idle_mode import IDLE_AFTER_S, QUIET_AFTER_S
 from tests.agent.host.recorded_host import store_records
 from tests.drills import machine_table, table
 from tests.drills.drill import Drill, Outcome, Run
@@ -32,6 +33,8 @@ GROUPS = table.GROUPS | machine_table.GROUPS
 ON_MACHINE = {drill.name for drills in machine_table.GROUPS.values() for drill in drills}
 DRILLS = {drill.name: drill for drills in GROUPS.values() for drill in drills}
 PACES = ("calm", "slow")
+QUIET_S = IDLE_AFTER_S + QUIET_AFTER_S + 5
+"""Time after which calm hosts have put their polls to sleep."""
 AT_ONCE = 12
 """A drill mostly waits. Its four hosts take about 500 MB."""
 MACHINES_AT_ONCE = min(5, os.cpu_count() or 1)
@@ -69,6 +72,8 @@ def run_drill(folder: Path, records: bool, which: tuple[str, str]) -> tuple[tupl
                 if not system_of(pace):  # the test machine stays busy until it is prepared
                     booting.close()
                 run.prepare()
+            if pace == "calm":
+                time.sleep(QUIET_S)
             with lab.slowed() if pace == "slow" else contextlib.nullcontext():
                 run.play()
         except Exception as error:
