@@ -16,8 +16,8 @@ from collections.abc import Iterable
 from math import inf
 
 from agent.node.components import Components
-from agent.system.clocks.steady_clock import CLOCK
-from agent.system.runtime import activity, ticker
+from agent.node.node_activity import NodeActivity
+from agent.system.runtime import ticker
 from discovery.lifecycle import State
 from discovery.links import Link
 from discovery.member import Member
@@ -57,7 +57,7 @@ class IdleMode:
         self._idle_from_s = time.monotonic() + IDLE_AFTER_S
         self._quiet_from_s = self._idle_from_s
         self._checked_at = -inf
-        self._activity_stamp: object = None
+        self._activity = NodeActivity(components)
         self._watched_links: dict[int, Link] = {}
         """The links on which the kernel sends keepalives, by the id of their sentinel."""
 
@@ -67,7 +67,9 @@ class IdleMode:
                 interval_s = CHECK_INTERVALS_S[min(len(self._swim.present), len(CHECK_INTERVALS_S) - 1)]
                 now = time.monotonic()
                 if self._needs_check(now):
-                    self._check(now, interval_s)
+                    next_check_s = CHECK_INTERVALS_S[0] if ticker.is_node_quiet() else interval_s
+                    self._swim.advance_pulse(EARLY_PULSE_SHARE * next_check_s, now)
+                    self._check(now)
                 await ticker.tick(interval_s)
         finally:
             self._set_mode(time.monotonic(), is_idle=False, is_quiet=False)
@@ -78,10 +80,9 @@ class IdleMode:
             return True
         return any(self._is_silent(node, link) for node, link in self._watched_links.items())
 
-    def _check(self, now: float, interval_s: float) -> None:
+    def _check(self, now: float) -> None:
         swim = self._swim
         self._checked_at = now
-        swim.advance_pulse(EARLY_PULSE_SHARE * interval_s, now)
         self._announce_watchers(now)
         have_members_changed = bool(self._changed_members) or swim.local.record is not self._own_record
         if have_members_changed:
@@ -94,28 +95,10 @@ class IdleMode:
             swim.probe(node, now)
         if silent or self._is_mesh_busy or swim.awareness or self._components.workload.jobs.is_at_work:
             self._idle_from_s = now + IDLE_AFTER_S
-        if self._is_host_active() or have_members_changed or self._has_problem():
+        if self._activity.has_occurred() or have_members_changed:
             self._quiet_from_s = now + QUIET_AFTER_S
         is_idle = now >= self._idle_from_s
         self._set_mode(now, is_idle=is_idle, is_quiet=is_idle and now >= self._quiet_from_s)
-
-    def _is_host_active(self) -> bool:
-        """Returns True if the kernel has reported a change, this node has logged an event, or the clock was set.
-
-        A request for load metrics counts too, since a quiet node reads some of them less often.
-        """
-        before = self._activity_stamp
-        self._activity_stamp = (
-            self._components.resources.context.events.total,
-            self._swim.load_request_count,
-            round(time.time() - time.monotonic()),
-        )
-        return activity.has_occurred() or self._activity_stamp != before
-
-    def _has_problem(self) -> bool:
-        """Returns True if this node has a problem whose end only a poll or a push/pull can show."""
-        has_twin = bool(self._components.workload.chains.duplicates.problems())
-        return self._swim.local.state is not State.ALIVE or has_twin or bool(CLOCK.error_ms())
 
     def _announce_watchers(self, now: float) -> None:
         """Sets the gossiped flag `watched` while a console is attached here, which keeps the mesh out of idle mode."""

@@ -25,7 +25,15 @@ from agent.system.files.disk_threads import write_in_order
 from agent.system.runtime import heap
 from agent.system.runtime.shutdown import Shutdown
 from agent.system.runtime.tasks import report_errors
-from agent.system.runtime.ticker import fallback_tick, longer_when_idle, tick
+from agent.system.runtime.ticker import (
+    IDLE_MULTIPLIER,
+    QUIET_EVERY_S,
+    fallback_tick,
+    is_node_quiet,
+    longer_when_idle,
+    tick,
+    tick_unless_quiet,
+)
 from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError
 from discovery.time_units import HOUR_S
@@ -57,12 +65,14 @@ class ProblemAnnouncer:
         self._components = components
         self._announced: object = None
         self._announced_s = -inf
+        self._keys = set[object]()
+        self._keys_valid_until_s = -inf
 
     async def run(self) -> None:
-        """Looks for changed problems until cancelled. A quiet node does so too, since any list can have a new problem."""
+        """Looks for changed problems until cancelled. A check's verdict can change without any activity here."""
         while True:
             await self.check()
-            await tick(longer_when_idle(UPKEEP_S))
+            await tick_unless_quiet(longer_when_idle(UPKEEP_S), quiet_s=IDLE_MULTIPLIER * UPKEEP_S)
 
     async def check(self) -> None:
         """Sends an announcement if this node's problems have changed and any alert rule is active."""
@@ -72,9 +82,13 @@ class ProblemAnnouncer:
         is_too_soon = now < self._announced_s + ANNOUNCE_INTERVAL_MIN_S
         if not alerts.spec or components.resources.shutdown.stopping or is_too_soon:
             return
+        was_quiet = is_node_quiet()
+        if not was_quiet or now >= self._keys_valid_until_s:
+            self._keys = await self._problem_keys()
+            self._keys_valid_until_s = now + QUIET_EVERY_S - UPKEEP_S if was_quiet else -inf
         # Checks and duplicate node keys belong to no single node, so they aren't among this node's rows.
         state = (
-            await self._problem_keys(),
+            self._keys,
             components.workload.checks.verdicts(),
             components.workload.chains.duplicates.problems(),
         )
@@ -140,7 +154,7 @@ def upkeep_loops(components: Components, member_events: MemberEvents) -> list[Ca
         partial(_greet_new_nodes, components),
         IdleMode(components).run,
         ProblemAnnouncer(components).run,
-        partial(_repeat, partial(_follow_clock, components), UPKEEP_S),
+        partial(_repeat, partial(_follow_clock, components), UPKEEP_S, sleep=tick_unless_quiet),
         partial(_repeat, partial(save_clock, components.resources.context.journal), SAVE_CLOCK_S),
         partial(_repeat, lambda: workload.snapshots.check(workload.engine.daemons.names()), UPKEEP_S),
         *(partial(_repeat, step, UPKEEP_S, sleep=fallback_tick) for step in frequent),

@@ -53,10 +53,11 @@ from agent.spec.spec_file import FleetSpec
 from agent.storage.member_fitness import NonHosts
 from agent.storage.user_chains import APPEND, UserChains
 from agent.system.home.own_keys import WatchedFingerprint
+from agent.system.runtime import activity
 from agent.system.runtime.event_log import wall_ms
 from agent.system.runtime.shutdown import Shutdown
 from agent.system.runtime.tasks import Tasks
-from agent.system.runtime.ticker import longer_when_idle, tick_or_event
+from agent.system.runtime.ticker import fallback_tick
 from discovery import sshsig
 from discovery.error_log import log_and_ignore
 from discovery.errors import LocalError, Refused
@@ -250,7 +251,8 @@ class NodeChains:
                     self._context.events.emit("chains.damaged", reason=problem)
                     self._engine.publish_nowait(LocalFailure("chains", "chains.db", problem))
             reported = problems
-            await tick_or_event(longer_when_idle(FOLD_EVERY_S), self._admin_changed)
+            if await fallback_tick(FOLD_EVERY_S, self._admin_changed):
+                activity.note()
             self._admin_changed.clear()
             self.access.own.reload()
             state = await self.admin.catch_up()

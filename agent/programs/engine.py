@@ -63,6 +63,7 @@ from agent.system.install.interpreter import replaced_python_warning
 from agent.system.runtime.event_log import wall_ms
 from agent.system.runtime.shutdown import Shutdown
 from agent.system.runtime.tasks import Tasks, cause_text
+from agent.system.runtime.ticker import is_node_quiet
 from agent.text.exception_summary import with_location
 from agent.text.stack_trace import location_of
 from discovery.errors import Refused
@@ -307,9 +308,16 @@ class Engine:
             self._disk_checks.spawn(self._publish_freed_disks(folders))
         problem = self._context.folder.problem() or replaced_python_warning()
         disk_full = self._context.host_settings.tolerated_disk_permille
-        self.publish_nowait(
-            SelfHealth(cpu=vitals.cpu, mem=vitals.mem, disk=vitals.disk, problem=problem, disk_full=disk_full)
+        state = self.loop.state
+        is_routine = not problem and state.own_health.is_routine(
+            vitals.cpu, vitals.mem, vitals.disk, state.config
         )
+        if not (is_routine and is_node_quiet()):
+            self.publish_nowait(
+                SelfHealth(
+                    cpu=vitals.cpu, mem=vitals.mem, disk=vitals.disk, problem=problem, disk_full=disk_full
+                )
+            )
         self._history.record_vitals(vitals)
 
     async def _publish_freed_disks(self, folders: list[str]) -> None:

@@ -19,14 +19,17 @@ from agent.programs.engine import Engine
 from agent.protocol.lists.listing import UnreadSource
 from agent.protocol.rights import OBSERVE
 from agent.system.files.path_calls import call_on_path
+from agent.system.runtime import activity
 from agent.system.runtime.event_log import wall_ms
 from agent.system.runtime.shutdown import Shutdown
 from agent.system.runtime.tasks import Tasks
-from agent.system.runtime.ticker import tick
+from agent.system.runtime.ticker import tick_unless_quiet
 
 logger = logging.getLogger(__name__)
 
 POLL_INTERVAL_S = 5.0
+QUIET_COUNT_INTERVAL_S = 15.0
+"""Interval of reading the kernel's counter on a quiet node. That node announces a kill at once, so no alert is later."""
 SETTLE_S = 2.5
 """Time to wait after an OOM kill, so that the affected service shows up as failed."""
 NEAR_MS = 2_000
@@ -92,7 +95,8 @@ class HostFailures:
     async def _watch_memory(self) -> None:
         counter = await call_on_path("the count of killed processes", KillCounter)
         while True:
-            await tick(POLL_INTERVAL_S)
+            quiet_s = POLL_INTERVAL_S if self._kernel.is_readable else QUIET_COUNT_INTERVAL_S
+            await tick_unless_quiet(POLL_INTERVAL_S, quiet_s=quiet_s)
             kills = self._kernel.take_kills() if self._kernel.is_readable else counter.new_kills()
             kills = [kill for kill in kills if kill.at_ms >= self._kills_from_ms]
             if kills:
@@ -104,6 +108,7 @@ class HostFailures:
                     self._events.add_kill(kill, service)
                 if not services and kill.is_own:
                     self._events.add_kill(kill, None)
+                activity.note()
 
     async def _services_of(self, kill: MemoryKill) -> list[str]:
         """Returns the names of the services that an OOM kill affected, as shown in `qd daemons`.

@@ -31,6 +31,7 @@ from agent.protocol.lists.failures import FAILURES
 from agent.protocol.lists.list_spec import Row
 from agent.protocol.rights import OBSERVE, OPERATE
 from agent.storage.last_copies import Copy, LastCopies
+from agent.system.runtime import activity
 from agent.system.runtime.event_log import wall_ms
 from agent.system.runtime.tasks import Tasks
 from agent.system.runtime.ticker import is_node_quiet
@@ -213,7 +214,9 @@ class HostReporter:
             return
         problems = self._current_problems(vitals)
         now = time.monotonic()
-        self._has_changed |= not is_node_quiet() or has_load_changed(vitals, self._reported_load)
+        if has_load_changed(vitals, self._reported_load):
+            activity.note()
+        self._has_changed |= not is_node_quiet()
         if is_due(now, self._sent_at, problems, self._reported, has_changed=self._has_changed):
             self._has_changed = False
             self._sent_at = now

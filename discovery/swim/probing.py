@@ -43,6 +43,7 @@ _STAGE_ALL_ADDRS = 1
 _STAGE_INDIRECT = 2
 _TARGET_ATTEMPTS_MAX = 8
 """Number of members that are examined to find one without a probe in flight."""
+_ALONE_TICK_S = 60.0
 _PULSES_PER_PROBE = 12
 """Number of pulses between two probes in idle mode. Only a probe tests both directions, and gets a signed response."""
 
@@ -109,7 +110,10 @@ class Prober:
         A large pool probes several members at once at longer intervals, which gives the same rate with fewer wake-ups.
         """
         view = self.view
-        if view.is_idle or not view.ring:
+        if not view.ring:  # A new member brings the next call forward.
+            view.timers.set("tick", view.now + _ALONE_TICK_S)
+            return
+        if view.is_idle:
             view.timers.set("tick", view.now + view.config.pulse_interval_s)
             self._send_pulse()
             return
@@ -126,8 +130,6 @@ class Prober:
         The ids wrap around, so every member has a predecessor that notices when its pulses stop.
         """
         view = self.view
-        if not view.ring:
-            return
         predecessor = view.ring[bisect_left(view.ring, view.id) - 1]
         addr = view.addr_of(view.members[predecessor])
         if addr is not None:

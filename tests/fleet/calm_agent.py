@@ -29,7 +29,8 @@ if __name__ == "__main__":
             marker.unlink(missing_ok=True)
 
     poll_schedule.PollSchedule.fetched = note_calm  # type: ignore[method-assign, assignment]
-    poll_schedule.IDLE_AFTER_S, poll_schedule.IDLE_EVERY_S = 2.0, 86_400.0
+    poll_schedule.IDLE_AFTER_S = 2.0
+    poll_schedule.IDLE_EVERY_S = poll_schedule.HEALTHY_EVERY_S = poll_schedule.UNWATCHED_EVERY_S = 86_400.0
     poll_schedule.EVERY_S["checks"] = upkeep.UPKEEP_S = 0.5
     upkeep.ANNOUNCE_INTERVAL_MIN_S = tracker.RESOLVE_DELAY_S = 0.0
     alert_manager.SETTLE_S = candidacy.AGREE_S = 1.0

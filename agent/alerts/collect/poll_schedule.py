@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable
 from math import inf
 
 from agent.protocol.lists import LISTS
+from agent.protocol.lists.unwatched import UNWATCHED
 
 EVERY_S = {"meshes": 1.0} | {name: spec.alert_poll_s for name, spec in LISTS.items()}
 """Seconds between two fetches of each view, while an alert uses it."""
@@ -17,6 +18,10 @@ BUILTIN_EVERY_S = EVERY_S | {"meshes": 5.0}
 """Polling interval of each view while only built-in rules use the view."""
 STANDBY_EVERY_S = 30.0
 IDLE_EVERY_S = 60.0
+HEALTHY_EVERY_S = 600.0
+"""Interval for an idle list whose changes the hosts announce, while no alert is open."""
+UNWATCHED_EVERY_S = 180.0
+"""The same for the view `unwatched`. An agent whose requests hang can't announce that."""
 IDLE_AFTER_S = 200.0
 """Time after the last change until polling slows down.
 
@@ -68,13 +73,20 @@ class PollSchedule:
         return views
 
     def fetched(
-        self, view: str, now_s: float, *, notifies: bool, is_change_driven: bool, only_builtin: bool = False
+        self,
+        view: str,
+        now_s: float,
+        *,
+        notifies: bool,
+        is_change_driven: bool,
+        only_builtin: bool = False,
+        has_alerts: bool = True,
     ) -> None:
         """Records that a poll of `view` has finished, and schedules the next poll.
 
         The flags select the interval. `notifies`: this node sends the view's alerts, and isn't merely the standby.
         `is_change_driven`: hosts announce every change that can affect these alerts, so polling may slow down.
-        `only_builtin`: no user-defined rule uses the view.
+        `only_builtin`: no user-defined rule uses the view. `has_alerts`: an alert is firing, whose text must stay current.
         """
         if notifies:
             self.old_views.discard(view)
@@ -85,4 +97,10 @@ class PollSchedule:
             soon_s = self._aligned(now_s, periods[view] if notifies else STANDBY_EVERY_S)
             is_idle = is_change_driven and now_s >= self._idle_from_s
             self._due_after_change_s[view] = soon_s
-            self._due_s[view] = self._aligned(now_s, IDLE_EVERY_S) if is_idle else soon_s
+            self._due_s[view] = self._aligned(now_s, _idle_every_s(view, has_alerts)) if is_idle else soon_s
+
+
+def _idle_every_s(view: str, has_alerts: bool) -> float:
+    if has_alerts or view not in LISTS or not LISTS[view].announces_changes:
+        return IDLE_EVERY_S
+    return UNWATCHED_EVERY_S if view == UNWATCHED.name else HEALTHY_EVERY_S

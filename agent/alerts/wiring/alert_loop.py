@@ -282,6 +282,7 @@ class AlertLoop:
                 notifies=notifies,
                 is_change_driven=is_change_driven,
                 only_builtin=self._remote_rows.is_brief(name),
+                has_alerts=bool(self._alerts.known_alerts.unclosed()),
             )
             self.wake()
 

@@ -50,7 +50,7 @@ from agent.spec.spec_file import FleetSpec
 from agent.system.clocks.host_time import ClockStep
 from agent.system.clocks.steady_clock import CLOCK, steady_ms
 from agent.system.runtime.tasks import Tasks
-from agent.system.runtime.ticker import longer_when_idle, tick
+from agent.system.runtime.ticker import fallback_tick
 from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError, Refused
 
@@ -365,7 +365,7 @@ class AlertManager:
     async def _check_contacts(self) -> None:
         """Periodically rechecks contact files and programs, and retries failed writes of alert records."""
         while self._needs_sender or self._loop is not None:
-            await tick(longer_when_idle(CONTACTS_CHECK_S))
+            await fallback_tick(CONTACTS_CHECK_S)
             await self.store.retry_writes()
             await self._check_programs()
 

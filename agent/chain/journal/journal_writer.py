@@ -19,6 +19,7 @@ import msgspec
 from agent.chain.journal import journal_tables
 from agent.chain.journal.journal_file import JournalFile, Replacement, Transaction
 from agent.chain.journal.journal_tables import Statement
+from agent.chain.journal.postmortem import VITALS_KIND
 from agent.chain.record import (
     DAMAGE_KIND,
     DISPATCHED,
@@ -33,6 +34,7 @@ from agent.chain.record import (
 from agent.chain.sqlite_file import is_damaged
 from agent.chain.verify import RecordRef, unused_number
 from agent.system.files.disk_threads import block_until_writes_done, running_loop, write_in_order
+from agent.system.runtime import activity
 from discovery.error_log import log_and_ignore
 from discovery.errors import LocalError, Refused, RemoteError
 from discovery.identity import Identity
@@ -179,6 +181,8 @@ class JournalWriter:
         at_ms: int | None = None,
     ) -> Record:
         """Builds a record whose number and `prev` hash are placeholders until `_add_pending` assigns them."""
+        if kind != VITALS_KIND:
+            activity.note()  # A quiet node would delay sending the record to its replicas.
         emitted_at_ms = self._now_ms() if at_ms is None else at_ms
         return Record(
             id=journal_tables.NUMBER_MAX,

@@ -43,7 +43,7 @@ from agent.chain.replication.store_upkeep import StoreUpkeep
 from agent.chain.verify import NODE_CHAIN, Feed, Head, RecordRef, RecordRun, in_spans
 from agent.system.runtime.event_log import wall_ms
 from agent.system.runtime.tasks import PEER_ERRORS, report_failure
-from agent.system.runtime.ticker import fallback_tick, tick
+from agent.system.runtime.ticker import fallback_tick, is_node_quiet, tick
 from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError, Refused, RemoteError
 from discovery.identity import id_text
@@ -64,6 +64,8 @@ PARALLEL_CALLS = 16
 TICK_S = 1.0
 """Delay for batching membership changes, and before a failed push is retried."""
 IDLE_TICK_S = 5.0
+QUIET_JOURNAL_PUSH_S = 295.0
+"""Interval at which a quiet node sends its journal, whose new records then only say that the load is steady."""
 JOURNAL_PUSH_S = 0.2
 """Delay for batching journal records before a push.
 
@@ -135,6 +137,7 @@ class Replicator(FeedServer):
         """True if most present members have just appeared, as after a partition, and so may lack this node's recent
         records.
         """
+        self._journal_pushed_at = time.monotonic()
         self._journal_push_timer: asyncio.TimerHandle | None = None
         self._repaired_at = time.monotonic()
         self._repair_round = 0
@@ -596,8 +599,12 @@ class Replicator(FeedServer):
         if self._journal_push_timer is not None:
             self._journal_push_timer.cancel()
             self._journal_push_timer = None
-        if self._journal is None:
+        now = time.monotonic()
+        if self._journal is None or (
+            is_node_quiet() and now < self._journal_pushed_at + QUIET_JOURNAL_PUSH_S
+        ):
             return
+        self._journal_pushed_at = now
         if self._journal_holders is None:
             self._journal_holders = self.holders(self._journal.chain)
         holders = self._journal_holders

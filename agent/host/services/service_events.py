@@ -18,7 +18,7 @@ from agent.host.services.containers.container_units import running_engines
 from agent.system.files.inotify import CREATED, DELETED, MOVED_TO, FileWatcher
 from agent.system.runtime import activity
 from agent.system.runtime.tasks import Tasks
-from agent.system.runtime.ticker import tick_while_quiet
+from agent.system.runtime.ticker import tick_unless_quiet
 from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError
 from discovery.token_bucket import TokenBucket
@@ -95,7 +95,7 @@ class ServiceEvents:
         if fd >= 0:
             loop.add_reader(fd, self._read_files)
         try:
-            if await tick_while_quiet(every_s, self._wake):
+            if await tick_unless_quiet(every_s, self._wake, quiet_s=every_s):
                 await asyncio.sleep(SETTLE_S)
         finally:
             self._wake.clear()

@@ -46,7 +46,7 @@ from agent.system.clocks.boottime import boottime_s
 from agent.system.files.disk_threads import is_stalled, refuse_if_stalled, write_in_order
 from agent.system.runtime.event_log import wall_ms
 from agent.system.runtime.tasks import PEER_ERRORS, Tasks
-from agent.system.runtime.ticker import longer_when_idle, tick_or_event
+from agent.system.runtime.ticker import fallback_tick
 from discovery import versions
 from discovery.errors import LocalError, QuarterdeckError, Refused, RemoteError
 from discovery.identity import Identity, id_text, verify
@@ -262,7 +262,7 @@ class KeyRotation:
                 retires_in_s = min(self._retires_at.values()) - boottime_s()
                 await _wait(self._timer_event, min(FILE_CHECK_S, retires_in_s))
             else:
-                await tick_or_event(longer_when_idle(FILE_CHECK_S), self._timer_event)
+                await fallback_tick(FILE_CHECK_S, self._timer_event)
 
     async def _run_driver(self) -> None:
         while True:

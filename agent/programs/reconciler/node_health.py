@@ -94,6 +94,17 @@ class NodeHealthMonitor(msgspec.Struct):
         self.late = False
         return recovered
 
+    def is_routine(self, cpu: int | None, mem: int | None, disk: int | None, config: EngineConfig) -> bool:
+        """Returns True if this sample would neither start, continue nor end a problem."""
+        flags = (self.disk, self.cpu, self.mem, self.loop)
+        if self.late or self.problem or any(flag.on or flag.streak for flag in flags):
+            return False
+        return (
+            (cpu or 0) <= config.cpu_budget_permille
+            and (mem or 0) <= config.mem_budget_permille
+            and (disk or 0) <= self._disk_budget(config)
+        )
+
     def causes(self, config: EngineConfig) -> dict[Cause, str]:
         """Returns the reasons why the node is Degraded, each with its message, most severe first."""
         window = _window_text(config)

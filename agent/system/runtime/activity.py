@@ -9,6 +9,8 @@ import functools
 import os
 import select
 
+from agent.system.runtime import ticker
+
 _is_noted = False
 
 
@@ -26,9 +28,10 @@ def add_source(fd: int) -> None:
 
 
 def note() -> None:
-    """Records activity for an owner that reads its source at once. Data that has been read no longer counts."""
+    """Ends the node's quiet state at once. Call this on the event loop, for activity that no unread source shows."""
     global _is_noted
     _is_noted = True
+    ticker.set_quiet(False)
 
 
 def has_occurred() -> bool:

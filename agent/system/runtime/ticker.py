@@ -18,6 +18,8 @@ _BEGAN = time.monotonic()
 os.register_at_fork(after_in_child=lambda: globals().update(_BEGAN=time.monotonic()))
 _SOONEST = 0.9
 """Minimum time until the next tick, as a fraction of the interval. Work that ran late therefore skips a tick."""
+_SOONEST_AFTER_EVENT = 0.1
+"""The same for work that events start too. An event shortly before a tick must not nearly double the next interval."""
 IDLE_MULTIPLIER = 3
 QUIET_EVERY_S = 60.0
 """Interval of fallback polls on a quiet node, in case the kernel hasn't reported a change."""
@@ -82,13 +84,13 @@ def _wake(sleepers: list[asyncio.Future[None]]) -> None:
             sleeper.set_result(None)
 
 
-async def tick_or_event(every_s: float, event: asyncio.Event) -> bool:
+async def tick_or_event(every_s: float, event: asyncio.Event, soonest: float = _SOONEST) -> bool:
     """Sleeps until the next shared wake-up (tick) or until `event` is set. Returns True if the event came first.
 
     The tick also sets the event, which is cheaper than a timeout, so the event is always set on return.
     """
     loop = asyncio.get_running_loop()
-    tick_at = next_tick_at(loop.time(), every_s)
+    tick_at = next_tick_at(loop.time(), every_s, soonest)
     timer = loop.call_at(tick_at, event.set)
     try:
         await event.wait()
@@ -97,21 +99,18 @@ async def tick_or_event(every_s: float, event: asyncio.Event) -> bool:
     return loop.time() < tick_at
 
 
-async def fallback_tick(every_s: float, event: asyncio.Event | None = None) -> bool:
-    """Sleeps until a fallback poll is due or `event` is set. Returns True if the sleep ended early.
-
-    The interval is `every_s`, and longer on an idle node. A quiet node sleeps until something happens.
-    """
+async def tick_unless_quiet(
+    every_s: float, event: asyncio.Event | None = None, quiet_s: float = QUIET_EVERY_S
+) -> bool:
+    """Sleeps like `tick_or_event`. A quiet node uses the interval `quiet_s`, but wakes up as soon as the quiet ends."""
     event = event or asyncio.Event()
-    if _is_quiet:
-        return await tick_while_quiet(QUIET_EVERY_S, event)
-    return await tick_or_event(longer_when_idle(every_s), event)
-
-
-async def tick_while_quiet(every_s: float, event: asyncio.Event) -> bool:
-    """Sleeps like `tick_or_event`, but also wakes up when the node stops being quiet."""
     _quiet_sleepers.add(event)
     try:
-        return await tick_or_event(every_s, event)
+        return await tick_or_event(quiet_s if _is_quiet else every_s, event, _SOONEST_AFTER_EVENT)
     finally:
         _quiet_sleepers.discard(event)
+
+
+async def fallback_tick(every_s: float, event: asyncio.Event | None = None) -> bool:
+    """Sleeps between two fallback polls: for `every_s`, longer on an idle node, and longest on a quiet one."""
+    return await tick_unless_quiet(longer_when_idle(every_s), event)

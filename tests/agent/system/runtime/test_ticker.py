@@ -80,7 +80,7 @@ def test_fallback_poll_wakes_only_when_the_quiet_ends():
         ticker.set_quiet(was_quiet)
         began = time.monotonic()
         asyncio.get_running_loop().call_later(1, ticker.set_quiet, False)
-        await ticker.tick_while_quiet(60.0, asyncio.Event())
+        await ticker.tick_unless_quiet(60.0)
         return time.monotonic() - began
 
     assert round(asyncio.run(slept_s(was_quiet=True))) == 1
