@@ -63,14 +63,15 @@ class IdleMode:
 
     async def run(self) -> None:
         try:
-            while True:
-                interval_s = CHECK_INTERVALS_S[min(len(self._swim.present), len(CHECK_INTERVALS_S) - 1)]
-                now = time.monotonic()
-                if self._needs_check(now):
-                    next_check_s = CHECK_INTERVALS_S[0] if ticker.is_node_quiet() else interval_s
-                    self._swim.advance_pulse(EARLY_PULSE_SHARE * next_check_s, now)
-                    self._check(now)
-                await ticker.tick(interval_s)
+            with self._activity.watching_config():
+                while True:
+                    interval_s = CHECK_INTERVALS_S[min(len(self._swim.present), len(CHECK_INTERVALS_S) - 1)]
+                    now = time.monotonic()
+                    if self._needs_check(now):
+                        next_check_s = CHECK_INTERVALS_S[0] if ticker.is_node_quiet() else interval_s
+                        self._swim.advance_pulse(EARLY_PULSE_SHARE * next_check_s, now)
+                        self._check(now)
+                    await ticker.tick(interval_s)
         finally:
             self._set_mode(time.monotonic(), is_idle=False, is_quiet=False)
 

@@ -24,6 +24,7 @@ from agent.system.home import read_identity
 from agent.system.home.own_keys import file_version
 from agent.system.runtime.event_log import wall_ms
 from agent.system.runtime.tasks import PEER_ERRORS, Tasks
+from agent.system.runtime.ticker import tick_unless_quiet
 from discovery.bounded_dict import BoundedDict
 from discovery.errors import LocalError, Refused
 from discovery.identity import id_text, node_id, openssh_blob, openssh_pub
@@ -47,6 +48,8 @@ INTRODUCED_WITHIN_S = 10.0
 """Time allowed for gossip to announce an unknown node or mesh, before its refused login is reported."""
 UNKNOWN_NODES_MAX = 1_000
 REAUTHORIZE_EVERY_S = 0.5
+QUIET_REAUTHORIZE_EVERY_S = 2.5
+"""Any change of access ends the quiet at once, so this delays only the end of a key that expires."""
 """Interval at which open links are authorized again, so that a revoked key loses its access."""
 RESPONSE_WAIT_S = 10.0
 
@@ -229,7 +232,7 @@ class LinkAuth:
     async def _close_when_revoked(self, link: Link) -> None:
         """Closes the link as soon as its key is no longer accepted or its role changes."""
         while True:
-            await asyncio.sleep(REAUTHORIZE_EVERY_S)
+            await tick_unless_quiet(REAUTHORIZE_EVERY_S, quiet_s=QUIET_REAUTHORIZE_EVERY_S)
             refusal = self._reauthorize(link)
             if refusal is not None:
                 # An admin who revokes their own key must still get the response.

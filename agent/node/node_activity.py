@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import time
+from collections.abc import Iterator
 
 from agent.node.components import Components
 from agent.system.clocks.steady_clock import CLOCK
@@ -14,7 +16,6 @@ from discovery.lifecycle import State
 class NodeActivity:
     def __init__(self, components: Components) -> None:
         self._components = components
-        self._config_files = FileWatcher(MASK | ATTRIBUTES)
         self._stamp: object = None
 
     def has_occurred(self) -> bool:
@@ -25,21 +26,27 @@ class NodeActivity:
             self._components.gossip.swim.load_request_count,  # A quiet node reads some metrics less often.
             round(time.time() - time.monotonic()),  # This changes when the clock is set.
         )
-        if activity.has_occurred() or self._stamp != before:
-            self._watch_config()
-            return True
-        return self._has_problem()
+        return activity.has_occurred() or self._stamp != before or self._has_problem()
 
-    def _watch_config(self) -> None:
-        """Makes an edit of this node's settings, keys, operators or contacts count as activity."""
+    @contextlib.contextmanager
+    def watching_config(self) -> Iterator[None]:
+        """Ends the quiet at once when a setting, key or contact is edited, or an operator is removed from a file."""
         context = self._components.resources.context
-        self._config_files.has_changed()  # A full queue would report no further activity.
-        for folder in (
-            context.home.config,
-            *context.home.config.glob("*/"),
-            context.home.mesh_dir(context.mesh),
-        ):
-            self._config_files.watch([str(folder)])
+        files = FileWatcher(MASK | ATTRIBUTES)
+
+        def on_change() -> None:
+            files.has_changed()
+            activity.note()
+            for folder in (
+                context.home.config,
+                *context.home.config.glob("*/"),
+                context.home.mesh_dir(context.mesh),
+            ):
+                files.watch([str(folder)])
+
+        on_change()
+        with files.calling(on_change):
+            yield
 
     def _has_problem(self) -> bool:
         """Returns True during a problem whose course only a poll or a push/pull can show."""

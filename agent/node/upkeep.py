@@ -156,7 +156,7 @@ def upkeep_loops(components: Components, member_events: MemberEvents) -> list[Ca
         ProblemAnnouncer(components).run,
         partial(_repeat, partial(_follow_clock, components), UPKEEP_S, sleep=tick_unless_quiet),
         partial(_repeat, partial(save_clock, components.resources.context.journal), SAVE_CLOCK_S),
-        partial(_repeat, lambda: workload.snapshots.check(workload.engine.daemons.names()), UPKEEP_S),
+        partial(_check_snapshots, components),
         *(partial(_repeat, step, UPKEEP_S, sleep=fallback_tick) for step in frequent),
         partial(_repeat, network.seeds.save_members, SAVE_MEMBERS_S, immediately=False),
         partial(_repeat, heap.trim, TRIM_S, immediately=False),
@@ -187,6 +187,14 @@ def _follow_clock(components: Components) -> None:
     if step is not None:
         components.api.handlers.alerts.follow_clock(step)
         save_clock(components.resources.context.journal)
+
+
+async def _check_snapshots(components: Components) -> None:
+    workload = components.workload
+    while True:
+        names = workload.engine.daemons.names()
+        workload.snapshots.check(names)
+        await (tick(UPKEEP_S) if names else tick_unless_quiet(UPKEEP_S))
 
 
 async def _greet_new_nodes(components: Components) -> None:

@@ -90,17 +90,10 @@ class ServiceEvents:
 
     async def wait(self, every_s: float) -> None:
         """Sleeps until a service has changed, the node stops being quiet, or the next tick of `every_s` is due."""
-        loop = asyncio.get_running_loop()
-        fd = self._files.fileno()
-        if fd >= 0:
-            loop.add_reader(fd, self._read_files)
-        try:
+        with self._files.calling(self._read_files):
             if await tick_unless_quiet(every_s, self._wake, quiet_s=every_s):
                 await asyncio.sleep(SETTLE_S)
-        finally:
-            self._wake.clear()
-            if fd >= 0:
-                loop.remove_reader(fd)
+        self._wake.clear()
 
     async def close(self) -> None:
         await self._tasks.close()

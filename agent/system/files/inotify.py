@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import ctypes
 import functools
 import os
 import select
 import struct
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 
 from agent.system.runtime import activity
 
@@ -38,7 +39,7 @@ def _libc() -> ctypes.CDLL:
 
 
 class FileWatcher:
-    """Watches folders for changes. The caller polls it. A change ends a node's quiet state, which resumes the polls."""
+    """Watches folders for changes. A change that stays unread ends a node's quiet state, which resumes its polls."""
 
     def __init__(self, mask: int = MASK) -> None:
         self._fd = -1
@@ -50,9 +51,18 @@ class FileWatcher:
         if self._fd >= 0:
             os.close(self._fd)
 
-    def fileno(self) -> int:
-        """Returns the descriptor that is readable after a change, or -1 if nothing is watched."""
-        return self._fd
+    @contextlib.contextmanager
+    def calling(self, on_change: Callable[[], None]) -> Iterator[None]:
+        """Has the event loop call `on_change`, which must read the events. Does nothing if no folder is watched yet."""
+        if self._fd < 0:
+            yield
+            return
+        loop = asyncio.get_running_loop()
+        loop.add_reader(self._fd, on_change)
+        try:
+            yield
+        finally:
+            loop.remove_reader(self._fd)
 
     def watch(self, folders: Iterable[str], name: str = "", mask: int = 0) -> bool:
         """Starts watching folders, without their subfolders.
