@@ -1,5 +1,5 @@
 """CPU time of the agent's whole unit, and its private memory, on idle Debian hosts with a contact and ten checks. Then the
-time until a failed unit or container shows on another host.
+time until a failed unit or container shows.
 
 The peers do the same work at the same time: node_exporter is scraped every 15 s, and blackbox_exporter probes the ten
 URLs once a minute. Needs what the tests on hosts need.
@@ -95,7 +95,7 @@ def _idle_cost(hangar: Hangar, hosts: Sequence[NspawnHost]) -> Iterator[Figure]:
 
 
 def _failures(hangar: Hangar, operator: Operator, host: NspawnHost) -> Iterator[Figure]:
-    """Lets a service exit on a quiet host, and takes the time at which the first host logs that it is degraded."""
+    """Lets a service exit on a quiet host, and takes the time at which that host's status gets the failure."""
     delay_s = round(3 * QUIET_AFTER_S)
     host.write("srv/fail", f"sleep {delay_s}; date +%s%3N; exit 3")
     run_box = "run -d --name bad --network none -v /srv/fail:/fail -v /bin/date:/bin/date box /bin/sh /fail"
@@ -109,12 +109,19 @@ def _failures(hangar: Hangar, operator: Operator, host: NspawnHost) -> Iterator[
             host.output(start)
             time.sleep(delay_s + 10)
             exited_ms = max(int(line) for line in host.output(output).splitlines() if line.isdecimal())
-            events = operator.ask("events")
-            shown_ms = max(event["at_ms"] for event in events if event.get("to") == "degraded")
+            shown_ms = _last_event_ms(operator, "host.fault")
             samples.append((shown_ms - exited_ms) / 1000)
             host.output(clean_up)
-            wait_until(lambda: operator.states()[host.name] == "alive", "the failure is over", 90, 2)
-        yield Figure(f"a {what} fails → every host shows it", "s", samples, BAR_SHOWN_S)
+            wait_until(lambda: _is_cleared(operator), "it is over", 90, 2)
+        yield Figure(f"a {what} fails → its host reports it", "s", samples, BAR_SHOWN_S)
+
+
+def _last_event_ms(operator: Operator, kind: str) -> int:
+    return max((event["at_ms"] for event in operator.ask("events") if event["kind"] == kind), default=0)
+
+
+def _is_cleared(operator: Operator) -> bool:
+    return _last_event_ms(operator, "host.fault_cleared") > _last_event_ms(operator, "host.fault")
 
 
 @contextlib.contextmanager

@@ -136,7 +136,6 @@ def problem_keys(spec: ListSpec, row: Row) -> set[object]:
 def upkeep_loops(components: Components, member_events: MemberEvents) -> list[Callable[[], Awaitable[None]]]:
     """Returns a separate loop for each housekeeping step, so that a failing step doesn't block the others."""
     network = components.network
-    workload = components.workload
 
     async def check_code() -> None:
         await components.api.code.check()
