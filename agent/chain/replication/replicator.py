@@ -600,9 +600,8 @@ class Replicator(FeedServer):
             self._journal_push_timer.cancel()
             self._journal_push_timer = None
         now = time.monotonic()
-        if self._journal is None or (
-            is_node_quiet() and now < self._journal_pushed_at + QUIET_JOURNAL_PUSH_S
-        ):
+        may_wait = is_node_quiet() and now < self._journal_pushed_at + QUIET_JOURNAL_PUSH_S
+        if self._journal is None or may_wait:
             return
         self._journal_pushed_at = now
         if self._journal_holders is None:

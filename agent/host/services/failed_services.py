@@ -256,8 +256,8 @@ class FailedServices:
     async def _poll_containers(self, stamps: _Stamps, now: float, force: bool) -> None:
         """Rereads the failed containers if they may have changed.
 
-        An event or a new time of Podman's folders triggers a read. If these could miss a change, the containers are also
-        compared every CONTAINERS_INTERVAL_S. `force` skips the wait for that interval.
+        An event or a new time of Podman's folders triggers a read. Docker sends no event for a failed start, so its
+        containers are also compared every CONTAINERS_INTERVAL_S. `force` skips the wait for that interval.
         """
         containers = self._host_services.containers
         changed_ns = stamps.podman_ns
@@ -275,9 +275,8 @@ class FailedServices:
         has_changed = changed_ns != self._containers_changed_ns or is_outdated
         if has_changed or (needs_polling and is_due):
             self._containers_at = now
-            followed = {**dict.fromkeys(stamps.podman_sockets), **self._events.followed()}
             self._containers = await self._host_services.failed_containers(
-                force=force or has_changed, followed=followed
+                force=force or has_changed, watched=stamps.podman_sockets
             )
             # Right after a container's exit, it is too early to tell whether it failed, so the next poll rereads it.
             self._containers_changed_ns = MUST_REREAD if containers.unsettled else changed_ns

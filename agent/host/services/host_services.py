@@ -8,7 +8,7 @@ import logging
 import os
 import re
 import time
-from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Mapping, Sequence
 from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -310,11 +310,9 @@ class HostServices:
         failed = await self._users.failed(system, is_unchanged=is_unchanged)
         return self._failing.evaluate(failed, time.monotonic(), ("unit",))
 
-    async def failed_containers(
-        self, *, force: bool = True, followed: Mapping[Path, object] = {}
-    ) -> list[Service]:
+    async def failed_containers(self, *, force: bool = True, watched: Collection[Path] = ()) -> list[Service]:
         """Returns the containers that crashed, or whose health check fails. See `Containers.failed` for the arguments."""
-        failed = await self.containers.failed(force=force, followed=followed)
+        failed = await self.containers.failed(force=force, watched=watched)
         return self._failing.evaluate(failed, time.monotonic(), ("container",))
 
     async def failed_guests(self, *, force: bool = True) -> list[Service]:

@@ -10,7 +10,7 @@ import asyncio
 import logging
 import re
 import time
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable
 from pathlib import Path
 from typing import Literal
 
@@ -68,12 +68,8 @@ class ServiceEvents:
     def follow_docker(self, sockets: Collection[Path]) -> None:
         """Subscribes to the events of these Docker engines, and renews the subscriptions that have ended."""
         for socket in sockets:
-            if socket not in self.followed():
+            if socket not in self._streams or self._streams[socket].done():
                 self._streams[socket] = self._tasks.spawn(self._receive(socket))
-
-    def followed(self) -> Mapping[Path, object]:
-        """Returns the identity of each open subscription, by socket. No event is missed while it stays the same."""
-        return {socket: stream for socket, stream in self._streams.items() if not stream.done()}
 
     def add(self, kind: Kind) -> None:
         activity.note()

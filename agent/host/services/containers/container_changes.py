@@ -6,7 +6,7 @@ import asyncio
 import logging
 import re
 import time
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from pathlib import Path
 
 import msgspec
@@ -25,8 +25,6 @@ logger = logging.getLogger(__name__)
 TIMEOUT_S = 3.0
 REREAD_S = 900.0
 """Interval at which a change is assumed. The list omits some settings, such as the restart policy."""
-_NOT_RUNNING = '{"status":["created","exited","dead"]}'
-"""Filter for the containers that can change without an event: Docker sends none for a failed start."""
 _AGE = re.compile(r"(?:Up|Exited \(-?\d+\)) (?:About an?|(\d+)) (second|minute|hour|day|week|month|year)s?")
 _UNIT_S = {"second": 1, "minute": MINUTE_S}
 
@@ -52,10 +50,10 @@ class ContainerChanges:
         self._compared_at = NEVER
         self._changed_at = NEVER
 
-    async def may_have_changed(self, known: KnownRows, followed: Mapping[Path, object]) -> bool:
+    async def may_have_changed(self, known: KnownRows, watched: Collection[Path]) -> bool:
         """Returns False only if no container has started, exited or changed its health since the previous call.
 
-        For the engines in `followed`, the caller detects starts and exits itself. Only what it would miss is compared.
+        `watched` has the sockets of the Podman engines whose folders the caller watches. Those aren't woken needlessly.
         """
         now_s = time.monotonic()
         previous = self._fingerprint
@@ -63,7 +61,7 @@ class ContainerChanges:
         self._compared_at = now_s
         try:
             async with asyncio.timeout(TIMEOUT_S):
-                self._fingerprint = await _read_fingerprint(interval_s, known, followed)
+                self._fingerprint = await _read_fingerprint(interval_s, known, watched)
         except (Refused, Unreachable, OSError, ValueError, msgspec.DecodeError) as error:
             logger.debug("can't compare the lists of containers: %s", type(error).__name__)
             self._fingerprint = None
@@ -74,9 +72,7 @@ class ContainerChanges:
         return True
 
 
-async def _read_fingerprint(
-    interval_s: float, known: KnownRows, followed: Mapping[Path, object]
-) -> int | None:
+async def _read_fingerprint(interval_s: float, known: KnownRows, watched: Collection[Path]) -> int | None:
     """Returns a hash of the states of the containers; None if one may have started or exited within `interval_s`."""
     engines, gaps, _ = await running_engines()
     states: set[object] = set(gaps)
@@ -85,13 +81,10 @@ async def _read_fingerprint(
         health_checked = {container_id for container_id, row in rows.items() if row.health_check}
         # Podman's folders show neither a health check nor the start of a container that has exited.
         needs_list = bool(health_checked) or any(row.bad for row in rows.values())
-        states.add((engine.socket, followed.get(engine.socket)))
-        query = {"all": "1"}
-        if engine.socket in followed and not engine.is_podman:
-            query["filters"] = _NOT_RUNNING
-        elif engine.socket in followed and is_asleep(engine) and not needs_list:
+        states.add(engine.socket)
+        if engine.socket in watched and is_asleep(engine) and not needs_list:
             continue
-        listed = await engine.send_raw("GET", "/containers/json", query)
+        listed = await engine.send_raw("GET", "/containers/json", {"all": "1"})
         for summary in msgspec.json.decode(listed, type=list[_Summary]):
             # Only the uptime shows that a container has crashed and restarted between two calls.
             age = _AGE.match(summary.status)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import AsyncIterator, Callable, Mapping, Set
+from collections.abc import AsyncIterator, Callable, Collection, Set
 from functools import partial
 from math import inf
 from pathlib import Path
@@ -368,13 +368,13 @@ class Containers:
             await self.rows()
         return self.unread() if ids - self.names.keys() else []
 
-    async def failed(self, *, force: bool = True, followed: Mapping[Path, object] = {}) -> list[Service]:
+    async def failed(self, *, force: bool = True, watched: Collection[Path] = ()) -> list[Service]:
         """Returns the containers that crashed, are unexpectedly down or unhealthy, or have a notice like "paused".
 
-        Without `force`, the previous result is reused if the engines' lists show no change. `followed` has the
-        engines whose changes make the caller pass `force`, each with the identity of the caller's subscription.
+        Without `force`, the previous result is reused if the engines' lists show no change. `watched` has the
+        sockets of the Podman engines whose starts and exits make the caller pass `force`.
         """
-        if not (force or self._needs_inspection() or await self._may_have_changed(followed)):
+        if not (force or self._needs_inspection() or await self._may_have_changed(watched)):
             return self._failed
         await self.rows(READ_TIMEOUT_S + 1)
         if self._needs_inspection():
@@ -393,14 +393,14 @@ class Containers:
         is_swarm_manager = any(swarm.manager.value is not None for swarm in self._swarms.values())
         return is_stale or is_swarm_manager or self._has_grace_ended() or self._has_unreported_change()
 
-    async def _may_have_changed(self, followed: Mapping[Path, object]) -> bool:
+    async def _may_have_changed(self, watched: Collection[Path]) -> bool:
         from agent.host.services.containers.container_changes import ContainerChanges  # lazy: needs an engine
 
         self._changes = self._changes or ContainerChanges()
         rows = {
             socket: {each.id: each.row for each in reading.value} for socket, reading in self._engines.items()
         }
-        return await self._changes.may_have_changed(rows, followed)
+        return await self._changes.may_have_changed(rows, watched)
 
     async def _describe_all(self, engine: DockerApi, listed: list[Container]) -> list[_CachedContainer]:
         """Builds the service row of each inspected container of one engine."""

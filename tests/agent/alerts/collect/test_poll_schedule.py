@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from math import inf
 
+import pytest
+
 from agent.alerts.collect.poll_schedule import IDLE_AFTER_S, PollSchedule
 from agent.host.host_events import FIRST_WAIT_MS
 from agent.node.upkeep import ANNOUNCE_INTERVAL_MIN_S
@@ -71,3 +73,13 @@ def test_each_view_has_its_own_interval_and_a_removed_view_none() -> None:
 def test_failover_starts_one_poll() -> None:
     polls = schedule_after_fetch(1.0, notifies=False)
     assert [polls.take_due(2.0, lambda view: True) for _ in range(2)] == [["checks"], []]
+
+
+@pytest.mark.parametrize(
+    ("view", "every_s"), [("disks", 600), ("unwatched", 180), ("jobs", 60), ("meshes", 60)]
+)
+def test_without_alerts_only_announced_lists_are_fetched_rarely(view, every_s):
+    polls = PollSchedule(lambda now_s, every_s: now_s + every_s)
+    polls.set_views([view], 0.0)
+    polls.fetched(view, CALM_S, notifies=True, is_change_driven=True, has_alerts=False)
+    assert polls.next_s == CALM_S + every_s

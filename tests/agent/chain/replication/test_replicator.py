@@ -12,9 +12,11 @@ import msgspec
 import pytest
 
 from agent.chain.hlc import Stamp
+from agent.chain.journal.postmortem import VITALS_KIND
 from agent.chain.replication import feed_server
 from agent.chain.replication.feed_writer import Draft
-from agent.chain.replication.replicator import ADMIN
+from agent.chain.replication.replicator import ADMIN, QUIET_JOURNAL_PUSH_S
+from agent.system.runtime import ticker
 from discovery import sshsig
 from discovery.errors import Refused, RemoteError, Unreachable
 from discovery.identity import id_text
@@ -378,5 +380,25 @@ def test_chains_are_listed_with_what_is_kept_and_what_is_missing(tmp_path: Path)
             ]
             assert (rows["notes"]["kept"], rows["notes"]["records"], rows["notes"]["missing"]) == (True, 1, 0)
             assert rows["notes"]["bytes"] > 100 and rows[two.chain]["own"] and not rows["admin"]["own"]
+
+    asyncio.run(scenario())
+
+
+def test_quiet_node_delays_its_load_records_but_no_other(tmp_path):
+    async def scenario():
+        async with mesh(tmp_path, 2) as (net, [one, two]):
+
+            async def copied_after(kind):
+                one.journal.append_blocking(kind)
+                await net.tick()
+                await asyncio.sleep(1)
+                return two.store.head_of(one.chain, one.identity.pub).id
+
+            assert await copied_after("event") == 1
+            ticker.set_quiet(True)
+            assert await copied_after(VITALS_KIND) == 1
+            await asyncio.sleep(QUIET_JOURNAL_PUSH_S)
+            assert await copied_after(VITALS_KIND) == 3
+            assert await copied_after("event") == 4
 
     asyncio.run(scenario())

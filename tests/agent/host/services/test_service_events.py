@@ -7,6 +7,8 @@ import time
 import pytest
 
 from agent.host.services import failed_services, service_events
+from agent.host.services.containers import container_units
+from agent.host.services.containers.container_services import Containers
 from agent.host.services.failed_services import FailedServices
 from agent.host.services.host_services import HostServices
 from agent.host.services.service import Service
@@ -124,9 +126,24 @@ def test_docker_container_shows_after_its_event_or_else_at_the_next_poll(
                     engine.state["Error"] = "port is already allocated"
                 await asyncio.sleep(1 if has_event else failed_services.CONTAINERS_INTERVAL_S)
                 assert host.shown == ["box"]
-                assert (
-                    "filters"
-                    in [target for target in engine.targets if "/containers/json?all=1" in target][-2]
-                )
 
     asyncio.run(play())
+
+
+@pytest.mark.parametrize("has_health_check", [False, True])
+def test_sleeping_podman_is_woken_only_for_a_health_check(socket_folder, monkeypatch, has_health_check):
+    monkeypatch.setattr(container_units, "PODMAN_SERVICE", str(socket_folder / "no-cgroup"))
+
+    async def play():
+        async with container_engine(socket_folder, monkeypatch) as engine:
+            engine.status_text = "Up 3 hours"
+            if has_health_check:
+                engine.state["Health"] = {"Status": "healthy"}
+            containers = Containers(dict, lambda name: None)
+            await containers.failed()
+            for _ in range(2):
+                engine.targets.clear()
+                await containers.failed(force=False, watched=[socket_folder / "podman.sock"])
+            return engine.targets
+
+    assert bool(asyncio.run(play())) is has_health_check

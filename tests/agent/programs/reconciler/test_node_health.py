@@ -5,6 +5,8 @@ from __future__ import annotations
 from itertools import pairwise
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from agent.programs.reconciler.node_health import Hysteresis, NodeHealthMonitor
 from agent.programs.reconciler.tuning import EngineConfig
@@ -121,3 +123,17 @@ def test_disk_full_raises_the_disk_budget_at_once_and_never_lowers_it() -> None:
     assert not is_degraded(965, disk_full=970)
     assert is_degraded(975, disk_full=970)
     assert is_degraded(965, disk_full=970)
+
+
+LOADS = st.sampled_from([None, 0, 850, 899, 901, 949, 951, 1000])
+
+
+@given(st.lists(st.tuples(LOADS, LOADS, LOADS, st.booleans()), max_size=20))
+def test_skipping_routine_samples_changes_no_cause(samples):
+    every, some = NodeHealthMonitor(), NodeHealthMonitor()
+    for cpu, mem, disk, is_late in samples:
+        every.late = some.late = is_late
+        every.sample(cpu, mem, CONFIG, disk)
+        if not some.is_routine(cpu, mem, disk, CONFIG):
+            some.sample(cpu, mem, CONFIG, disk)
+        assert some.causes(CONFIG) == every.causes(CONFIG)
