@@ -146,6 +146,8 @@ async def _by_http(listener: Listener, address: str) -> Suggestion:
         response = await probe(endpoint, RESPONSE_TIMEOUT_S, Expectation(verify=False))
         if response.no_connection or response.result == "unable":
             return _tcp(listener, address, off=response.detail or "no response")
+        if scheme == "http" and response.result == "timeout" and response.status is None:
+            break  # a TLS server would have rejected the request
         # None means that no HTTP response arrived.
         status = response.status
         if status:

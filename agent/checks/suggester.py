@@ -33,7 +33,7 @@ from discovery.member import Record
 PORTS_MAX = 96
 """Maximum number of ports and sites that a host tests for one `qd suggest` request."""
 AT_ONCE = 32
-"""Number of ports tested concurrently. A port that never responds takes 7.5 s."""
+"""Number of ports tested concurrently. A port that never responds takes up to 7.5 s."""
 
 
 class _Trial(NamedTuple):

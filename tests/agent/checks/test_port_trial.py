@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import select
+import socket
 import ssl
 from pathlib import Path
 
@@ -77,6 +79,19 @@ def test_server_with_a_certificate_of_its_own_gets_https(tmp_path: Path) -> None
 def test_server_of_another_protocol_gets_tcp_after_three_connections() -> None:
     found, received = tried(b"-ERR\r\n")
     assert (found.url, found.off, len(received)) == (f"tcp://127.0.0.1:{found.port}", "", 3)
+
+
+def test_server_that_never_responds_to_http_gets_no_tls_handshake(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(port_trial, "RESPONSE_TIMEOUT_S", 0.5)
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        port = server.getsockname()[1]
+        found = asyncio.run(try_port(Listener("shop.service", port, ("127.0.0.1",))))
+        received = []
+        while select.select([server], [], [], 0)[0]:
+            with server.accept()[0] as connection, contextlib.suppress(OSError):
+                received.append(connection.recv(3))
+    assert (found.url, found.off) == (f"tcp://127.0.0.1:{port}", "")
+    assert [data for data in received if data] == [b"GET"]
 
 
 def test_program_that_speaks_first_gets_no_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
