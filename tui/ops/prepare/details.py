@@ -189,7 +189,7 @@ class _DetailReader:
 
     async def _read_reboot_effects(self, job: JobOperation, hosts: Sequence[NodeRow]) -> None:
         """Warns of the guests, such as VMs, that a reboot stops, and of services that won't start again afterwards."""
-        query = Query(mesh=hosts[0].mesh, nodes=tuple(host.id for host in hosts), all=True)
+        query = Query(mesh=hosts[0].mesh, nodes=tuple(host.id for host in hosts), all=True, usage=False)
         listing = await self._client_of(hosts[0].id).fetch(SERVICES, query)
         incomplete = {*listing.missing.names, *(each.node for each in listing.unread if not each.is_absent)}
         for host in hosts:
