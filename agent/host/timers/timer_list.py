@@ -8,6 +8,7 @@ import logging
 import msgspec
 
 from agent.host.services.command_text import argv_text, shell_text, variable_names
+from agent.host.services.systemd.property_cache import cached_properties
 from agent.host.services.systemd.systemd_dbus import (
     PODMAN_CHECK,
     Bus,
@@ -98,7 +99,11 @@ async def _read_cron() -> Report[ListedTimer]:
 async def _read_manager(prefix: str, bus: Bus) -> Report[ListedTimer]:
     """Lists the timers of one systemd instance. `prefix` is `USER+` for that of another user."""
     try:
-        async with asyncio.timeout(READ_TIMEOUT_S), open_systemd(bus) as manager:
+        async with (
+            asyncio.timeout(READ_TIMEOUT_S),
+            open_systemd(bus) as connection,
+            cached_properties(connection) as manager,
+        ):
             units = await manager.services(suffixes=(".timer",))
             # systemd unloads a timer that is stopped and disabled.
             files = await manager.unit_files(".timer", without=(unit.name for unit in units))

@@ -287,7 +287,9 @@ class SystemdConnection:
     async def get_all(self, path: str, *names: str) -> list[Any]:
         """Reads several properties of a unit concurrently. Each name includes its interface, as in `Unit.ActiveState`."""
         properties = (name.partition(".") for name in names)
-        reads = (self.get(path, f"{NAME}.{interface}", name) for interface, _, name in properties)
+        reads = [self.get(path, f"{NAME}.{interface}", name) for interface, _, name in properties]
+        if len(reads) == 1:  # saves a task
+            return [await reads[0]]
         return list(await asyncio.gather(*reads))
 
     async def subscribe(self, *rules: str) -> None:

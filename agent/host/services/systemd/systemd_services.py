@@ -283,17 +283,23 @@ class SystemdServices:
         rows = [row for row in await problems.rows(manager, in_full=every) if row.name not in adopted]
         described = {row.name for row in rows}
 
-        async def describe(unit: UnitRow) -> Service:
-            row = await self._describer.describe(manager, unit, adopted.get(unit.name))
+        async def describe(connection: SystemdConnection, unit: UnitRow) -> Service:
+            row = await self._describer.describe(connection, unit, adopted.get(unit.name))
             return problems.with_crashes(row)
 
         def needs_details(unit: UnitRow) -> bool:
             is_active = unit_state(unit.active, unit.sub) in ACTIVE_STATES
             return unit.name in adopted or (every and is_active and unit.name not in described)
 
-        rows += await asyncio.gather(*map(describe, filter(needs_details, loaded.values())))
+        units = filter(needs_details, loaded.values())
         if every:
-            rows = await with_installed_services(manager, rows, loaded)
+            from agent.host.services.systemd.property_cache import cached_properties  # not for an idle agent
+
+            async with cached_properties(manager) as cached:
+                rows += await asyncio.gather(*(describe(cached, unit) for unit in units))
+                rows = await with_installed_services(cached, rows, loaded)
+        else:
+            rows += await asyncio.gather(*(describe(manager, unit) for unit in units))
         watch = self._watch_of(manager)
         await watch.poll(manager, is_urgent=not every)
         rows = await watch.apply(manager, rows, with_notes=True, in_full=every)

@@ -84,15 +84,17 @@ class UnitWatch:
     ) -> list[Service]:
         """Returns `rows` plus the units with problems that systemd doesn't report as failures.
 
-        Examples are an unexpected exit and a restart loop. `with_notes` also looks for failed reloads, which costs one
-        request per unit. Unless `in_full` is set, only REVISITS_MAX of the added units get their details.
+        Examples are an unexpected exit and a restart loop. `with_notes` also looks for failed reloads. `in_full` means
+        that `rows` describe all active units. Without it, failed reloads cost one request per unit, and only
+        REVISITS_MAX of the added units get their details.
         """
         verdicts = self._timers.stopped_timers() | self._expectations.verdicts(self._source)
+        rows_by_name = {row.name: row for row in rows}
         if with_notes:
-            for name in await _failed_reloads(manager):
+            described_failures = [row.name for row in rows_by_name.values() if row.reload_failed]
+            for name in described_failures if in_full else await _failed_reloads(manager):
                 verdicts.setdefault(name, Verdict(is_missing=False, reason=RELOAD_FAILED))
 
-        rows_by_name = {row.name: row for row in rows}
         described_count = 0
         for name in sorted({*verdicts, *self._looping}):
             state: State = "restarting" if name in self._looping else "stopped"

@@ -57,7 +57,11 @@ class FakeSystemd:
         """Names of units that only the list of unit files has."""
         self.bus: MessageBus | None = None
         self.bus_pid = 0
-        self.manager: dict[str, Any] = {"SystemState": "running", "UserspaceTimestampMonotonic": 1}
+        self.manager: dict[str, Any] = {
+            "SystemState": "running",
+            "UserspaceTimestampMonotonic": 1,
+            "UnitPath": [],
+        }
 
     def add(self, name: str, active: str = "active", **more: Any) -> None:
         sub = {"inactive": "dead", "failed": "failed"}.get(

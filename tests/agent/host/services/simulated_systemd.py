@@ -18,6 +18,7 @@ from agent.host.services.failed_services import FailedServices
 from agent.host.services.host_services import HostServices
 from agent.host.services.systemd import (
     journalctl,
+    property_cache,
     run_journal,
     systemd_dbus,
     timer_runs,
@@ -99,6 +100,7 @@ class SimulatedSystemd(FakeSystemd):
             monkeypatch.setattr(module, "read_entries", self._journalctl)
         for module in (failed_services, journalctl, systemd_dbus, timer_runs, unit_crashes, unit_details):
             monkeypatch.setattr(module, "call_on_path", _call_directly)
+        monkeypatch.setattr(property_cache, "call_on_path", _call_directly)
 
     def _uptime_ms(self):
         return (monotonic_us() - self._booted_us) // 1000
@@ -250,7 +252,7 @@ class SimulatedSystemd(FakeSystemd):
     def boot(self):
         """Boots without starting a service."""
         self._booted_us = monotonic_us()
-        self.manager = {"SystemState": "running", "UserspaceTimestampMonotonic": self._booted_us}
+        self.manager |= {"SystemState": "running", "UserspaceTimestampMonotonic": self._booted_us}
         for name, unit in self.units.items():
             if name.endswith(".service"):
                 unit |= {key: 0 for key in unit if "Timestamp" in key}
