@@ -10,12 +10,15 @@ import shlex
 import shutil
 import statistics
 import subprocess
+import tempfile
 import time
 import uuid
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
+from agent.host.logs.log_folder import LOG_FOLDER
 from bench.delay_relay import delay_relay
 from bench.figures import Figure
 from bench.fleet import BIN, Fleet, Hangar
@@ -40,12 +43,12 @@ class Race:
     target: Path
     runs: int
 
-    def figures(self, what: str, words: Words, peer: Words, factor: float) -> Iterator[Figure]:
+    def figures(self, what: str, words: Words, peer: Words, factor: float | None) -> Iterator[Figure]:
         qd = [BIN / "qd", "--home", str(self.fleet.home.root), *words]
         pairs = [(self._time(peer), self._time(qd)) for _ in range(self.runs)]
         peer_s, qd_s = zip(*pairs, strict=True)
         yield Figure(f"{peer[0]}: {what}", "s", peer_s)
-        yield Figure(f"`qd {words[0]}`: {what}", "s", qd_s, factor * statistics.median(peer_s))
+        yield Figure(f"`qd {words[0]}`: {what}", "s", qd_s, factor and factor * statistics.median(peer_s))
 
     def _time(self, words: Words) -> float:
         shutil.rmtree(self.target, ignore_errors=True)
@@ -72,6 +75,7 @@ def measure(hangar: Hangar) -> Iterator[Figure]:
         yield from copies(race, sshd, folder)
         yield from output(race, sshd, folder)
         yield from logs(race, sshd, folder)
+        yield from log_file(race, sshd)
     hangar.clear()
 
 
@@ -120,6 +124,22 @@ def logs(race: Race, sshd: Sshd, folder: Path) -> Iterator[Figure]:
     hosts = ["-H", f"{sshd.destination}:{sshd.port}"] * HOSTS
     peer = ["parallel-ssh", "-i", "-x", shlex.join(sshd.options), *hosts, journalctl, "--grep=orders/12345"]
     yield from race.figures(f"a text in the journals of {HOSTS} hosts", ["search", "orders/12345"], peer, 2)
+
+
+def log_file(race: Race, sshd: Sshd) -> Iterator[Figure]:
+    """Has no limit, because `cat` neither dates nor masks the lines."""
+    what = "200,000 lines of a log file"
+    if not os.access(LOG_FOLDER, os.W_OK):
+        yield Figure(what, "s", [], note=f"needs permission to write to {LOG_FOLDER}")
+        return
+    with tempfile.NamedTemporaryFile("w", dir=LOG_FOLDER, prefix="qd-bench-", suffix=".log") as file:
+        began = datetime.now(UTC) - timedelta(hours=1)
+        for number in range(200_000):
+            moment = began + timedelta(milliseconds=10 * number)
+            file.write(f"{moment.isoformat(timespec='milliseconds')} {LINE.format(number)}\n")
+        file.flush()
+        read = ["logs", f"n00:{file.name}", "--via", "n00", "--since", "1d"]
+        yield from race.figures(what, read, [*_ssh(sshd), sshd.destination, "cat", file.name], None)
 
 
 def _ssh(sshd: Sshd) -> list[str]:

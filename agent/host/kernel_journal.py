@@ -73,6 +73,7 @@ class KernelJournal:
         )
         output = read_entries(("PRIORITY", LOGGED_AT), ("--dmesg", *start, *options))
         async with contextlib.aclosing(output):
-            async for fields in output:
-                with log_and_ignore(logger, "parsing a kernel message", msgspec.ValidationError):
-                    yield msgspec.convert(fields, _Entry)
+            async for batch in output:
+                for fields in batch:
+                    with log_and_ignore(logger, "parsing a kernel message", msgspec.ValidationError):
+                        yield msgspec.convert(fields, _Entry)

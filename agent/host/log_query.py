@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import deque
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from typing import TypeVar
 
 import msgspec
@@ -13,7 +13,7 @@ import msgspec
 from agent.mesh.network.call_params import checked_count
 from agent.protocol.api.logs import LogFilter, LogMessage, Position, SentLine
 from agent.text.log_levels import LEVELS, has_min_level
-from agent.text.masking import Masked, Source, mask
+from agent.text.masking import Masked, Source, mask, mask_lines
 from discovery.errors import RemoteError
 from discovery.text import clean
 
@@ -39,6 +39,14 @@ def log_text(line: str, *, is_cut: bool = False) -> Masked:
     """Escapes, masks and truncates a log line for display. `is_cut` means that the line's end is already missing."""
     text = clean(line, escape=True)
     return mask(Source.UNIT_LOG, text[:LINE_MAX_CHARS], is_truncated=is_cut or len(text) > LINE_MAX_CHARS)
+
+
+def log_texts(lines: Sequence[str]) -> list[Masked]:
+    """Returns `log_text` of each line, but searches for each secret only once."""
+    texts = [clean(line, escape=True) for line in lines]
+    if max(map(len, texts), default=0) > LINE_MAX_CHARS:
+        return [log_text(line) for line in lines]
+    return mask_lines(Source.UNIT_LOG, texts)
 
 
 def next_position(position: Position) -> Position:

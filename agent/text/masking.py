@@ -11,9 +11,9 @@ import base64
 import hashlib
 import json
 import re
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
 from enum import Enum, Flag, auto, unique
-from typing import NamedTuple, NewType
+from typing import NamedTuple, NewType, cast
 from urllib.parse import quote, quote_plus, unquote
 
 from agent.text import HIDDEN, SECRET_MIN_CHARS
@@ -243,6 +243,11 @@ def mask(
 
         text = without_passwords(text[:QUOTE_MAX_CHARS])
     return Masked(text[:max_chars])
+
+
+def mask_lines(source: Source, lines: Sequence[str]) -> list[Masked]:
+    """Masks many lines at once. They must have no line breaks, and `source` must hide only secrets."""
+    return cast("list[Masked]", mask(source, "\n".join(lines)).split("\n")) if lines else []
 
 
 def mask_spec_urls(text: str) -> str:

@@ -9,8 +9,11 @@ import zlib
 from collections.abc import Generator, Iterable, Iterator
 from itertools import chain
 from math import inf
+from operator import attrgetter
 from pathlib import Path
 from typing import NamedTuple
+
+import msgspec
 
 from agent.host.log_query import LogQuery, log_text
 from agent.host.logs.log_file import FileLine, LogFile
@@ -24,7 +27,7 @@ JOURNAL_RANK = 0
 GENERATIONS_MAX = 1000
 
 
-class Entry(NamedTuple):
+class Entry(msgspec.Struct, frozen=True):
     """A line of a merged log, from a file or from the journal."""
 
     order_ms: int
@@ -40,6 +43,9 @@ class Entry(NamedTuple):
     @property
     def position(self) -> str:
         return f"{self.order_ms};{self.rank};{self.place}"
+
+
+sort_key = attrgetter("order_ms", "rank")
 
 
 class Boundary(NamedTuple):
@@ -101,7 +107,7 @@ def sources_of(log: Path) -> list[Source]:
 
 def merged(streams: Iterable[Iterable[Entry]]) -> Iterator[Entry]:
     """Merges streams by time, and keeps the order within each."""
-    return heapq.merge(*streams, key=lambda entry: entry[:2])
+    return heapq.merge(*streams, key=sort_key)
 
 
 def entries_of(lines: Iterable[FileLine], file: LogFile, source: Source) -> Iterator[Entry]:

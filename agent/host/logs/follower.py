@@ -15,6 +15,8 @@ from dataclasses import dataclass
 from math import inf
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from agent.host.log_query import LogQuery
 from agent.host.logs.file_set import Entry, Source, entries_of, sources_of
 from agent.host.logs.log_file import FileLine, LogFile
@@ -161,7 +163,7 @@ def _dated(lines: Iterable[FileLine], modified_ms: int) -> Iterator[FileLine]:
     for line in lines:
         is_leading = is_leading and not line.has_own_time
         is_stale = is_leading and line.at_ms is not None and modified_ms - line.at_ms > CONTINUATION_MS
-        yield line._replace(at_ms=modified_ms) if is_stale else line
+        yield replace(line, at_ms=modified_ms) if is_stale else line
 
 
 def _stamp(status: os.stat_result) -> Stamp:

@@ -30,10 +30,14 @@ _TIME = re.compile(
 )
 _UNIX_TIME = re.compile(rb'(?:^\[?|"(?:ts|time|timestamp)": ?|audit\()([12]\d{9})\.?(\d*)')
 """Matches seconds or milliseconds since 1970, as Squid, Caddy, pino and auditd write them."""
+_CLOCK_OR_UNIX_TIME = re.compile(rb"[:12]\d\d(?::\d\d|\d{7})")
+"""Part of every match of the two patterns above, which take several times as long to reject a line."""
 
 
 def line_time_ms(line: bytes, modified_s: int) -> int | None:
     """Returns the first time in a line as Unix milliseconds, or None. `modified_s` is when its file last changed."""
+    if not _CLOCK_OR_UNIX_TIME.search(line, 0, SEARCHED_BYTES):
+        return None
     if match := _TIME.search(line, 0, SEARCHED_BYTES):
         date, clock, fraction, zone, year = match.groups()
         seconds = _seconds(date, clock, zone, year, modified_s)

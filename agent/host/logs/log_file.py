@@ -11,9 +11,10 @@ from collections.abc import Iterable, Iterator
 from functools import cached_property
 from math import inf
 from pathlib import Path
-from typing import NamedTuple
 
-from agent.host.log_query import LINE_MAX_CHARS, LogQuery, log_text
+import msgspec
+
+from agent.host.log_query import LINE_MAX_CHARS, LogQuery, log_text, log_texts
 from agent.host.logs.compression import Decompressed, compression_of
 from agent.host.logs.line_time import line_time_ms
 from agent.host.logs.log_folder import open_log
@@ -31,7 +32,7 @@ _DATA = re.compile(rb"[^\0]+(?:\0{1,7}[^\0]+)*")
 """Matches the data between holes. A crash leaves holes, and so does `copytruncate` for a writer that doesn't append."""
 
 
-class FileLine(NamedTuple):
+class FileLine(msgspec.Struct, frozen=True):
     offset: int
     at_ms: int | None
     """The time in the line, or else that of the nearest line before it; None if no line nearby has a time."""
@@ -131,6 +132,8 @@ class LogFile:
                 skipped.extend(block.rsplit(b"\n", NEIGHBOUR_LINES))
                 continue
             lines = block.removesuffix(b"\n").split(b"\n")
+            candidates = [line for line in lines if needle in line.lower()] if needle else lines
+            texts = dict(zip(candidates, log_texts([_decode(line) for line in candidates]), strict=True))
             is_unterminated = not block.endswith(b"\n")
             if at_ms is None:  # a banner at the top of a file gets the time of the first entry
                 at_ms = self._first_time(lines[:NEIGHBOUR_LINES])
@@ -142,7 +145,7 @@ class LogFile:
                 if line_offset == start and not is_aligned:
                     skipped[-1] += line
                     continue
-                if needle and needle not in line.lower():
+                if line not in texts:
                     skipped.append(line)
                     continue
                 own_ms = line_time_ms(line, self.modified_ms // 1000)
@@ -153,7 +156,7 @@ class LogFile:
                 if at_ms is None and self.modified_ms < (query.since_ms or 0):
                     continue
                 is_cut = is_unterminated and offset > self.size and self.ends_in_mid_line()
-                text = log_text(line.removesuffix(b"\r").decode(errors="backslashreplace"), is_cut=is_cut)
+                text = log_text(_decode(line), is_cut=True) if is_cut else texts[line]
                 if query.matches(at_ms, text):
                     yield FileLine(line_offset, at_ms, text, own_ms is not None)
 
@@ -201,6 +204,10 @@ class LogFile:
             if line is not None and line.at_ms is not None:
                 known_later = line.offset
         return low, known_later
+
+
+def _decode(line: bytes) -> str:
+    return line.removesuffix(b"\r").decode(errors="backslashreplace")
 
 
 def _needle(text: str) -> bytes:

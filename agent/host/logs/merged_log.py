@@ -16,7 +16,16 @@ from msgspec.structs import replace
 
 from agent.host.log_query import GROUP_LINES, LogQuery, batches, log_text, next_position
 from agent.host.logs import log_folder
-from agent.host.logs.file_set import JOURNAL_RANK, Boundary, Entry, FileSet, Source, merged, sources_of
+from agent.host.logs.file_set import (
+    JOURNAL_RANK,
+    Boundary,
+    Entry,
+    FileSet,
+    Source,
+    merged,
+    sort_key,
+    sources_of,
+)
 from agent.host.logs.follower import Follower
 from agent.host.logs.log_file import LogFile
 from agent.protocol.api.logs import SentLine
@@ -233,7 +242,7 @@ async def _merge_two(
     async with contextlib.aclosing(first), contextlib.aclosing(second):
         waiting = await anext(second, None)
         async for entry in first:
-            while waiting is not None and waiting[:2] < entry[:2]:
+            while waiting is not None and sort_key(waiting) < sort_key(entry):
                 yield waiting
                 waiting = await anext(second, None)
             yield entry

@@ -133,23 +133,23 @@ def run_event(item: SentLine | Event) -> str:
 
 def item_text(source: LogSource, item: SentLine | Event, limit: int = LINE_LIMIT) -> str:
     """Formats a log line or an event as one printable line. A log line is truncated to `limit` characters and `…`."""
-    kind = run_event(item)
-    if source.daemon and kind and is_event(item):
-        # In a daemon's log, its starts and exits are shown as separators between the lines of output.
-        phrase = END_EVENTS.get(kind) or START_EVENTS[kind]
-        reason = EventFields.decode(item).reason
-        return f"-- {phrase}: {reason} --" if reason else f"-- {phrase} --"
-    if source.daemon or not is_event(item):
-        # An ordinary line of output. Any other item in a daemon's log results in an empty string.
-        line = item["line"] if is_line(item) else None
-        raw = line if isinstance(line, str) else ""
-        # Progress bars separate their steps by carriage returns. Overwriting, as a terminal does, would hide text.
-        text = raw[:limit].replace("\r", " ")
-        return clean(strip_colours(text)).rstrip() + ("…" if len(raw) > limit else "")
-    # An entry in a node's event log. It names its node only if that isn't the node whose log is shown.
-    event = EventFields.decode(item)
-    about = event.node if event.node != source.node else ""
-    return "  ".join(part for part in (about, event_sentence(event), f"[{event.kind}]") if part)[:LINE_LIMIT]
+    if is_event(item):
+        if not source.daemon:
+            # An entry in a node's event log. It names its node only if that isn't the node whose log is shown.
+            event = EventFields.decode(item)
+            about = event.node if event.node != source.node else ""
+            return "  ".join(filter(None, (about, event_sentence(event), f"[{event.kind}]")))[:LINE_LIMIT]
+        if kind := run_event(item):
+            # In a daemon's log, its starts and exits are shown as separators between the lines of output.
+            phrase = END_EVENTS.get(kind) or START_EVENTS[kind]
+            reason = EventFields.decode(item).reason
+            return f"-- {phrase}: {reason} --" if reason else f"-- {phrase} --"
+    # An ordinary line of output. Any other item results in an empty string.
+    line = item["line"] if is_line(item) else None
+    raw = line if isinstance(line, str) else ""
+    # Progress bars separate their steps by carriage returns. Overwriting, as a terminal does, would hide text.
+    text = raw[:limit].replace("\r", " ")
+    return clean(strip_colours(text)).rstrip() + ("…" if len(raw) > limit else "")
 
 
 class LogBuffer:

@@ -36,7 +36,7 @@ from agent.host.services.containers.container_logs import parse_log_line
 from agent.host.services.containers.container_state import container_state, end_event, parse_time_ms
 from agent.host.services.process_table import command_of, read_process, user_of
 from agent.host.services.systemd.journal_export import ExportParser
-from agent.host.services.systemd.journalctl import JournalLine, parse_entry
+from agent.host.services.systemd.journalctl import JournalLine, parse_entries
 from agent.host.timers.crontabs import read_crontabs
 from agent.host.timers.timer_list import CronRequest
 from agent.programs.supervisor import notify_socket
@@ -163,7 +163,7 @@ def test_package_lists_can_be_stored(name: bytes, at: bytes) -> None:
 def journal_lines(**fields: bytes) -> list[JournalLine]:
     (entry,) = ExportParser().feed(exported(fields))
     assert entry is not None
-    return parse_entry(entry)
+    return parse_entries([entry])[0]
 
 
 @given(odd_bytes, odd_times)

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import random
+
 import pytest
 
 from agent.alerts.deliver.messages import make_digest
 from agent.alerts.records.alert_record import Alert
 from agent.checks.heartbeat_runs import quote_line
+from agent.host.log_query import LINE_MAX_CHARS, log_text, log_texts
 from agent.programs.supervisor.daemon_log import LINE_MAX_BYTES, decode_line
 from agent.system.home.heartbeat_spool import last_lines
 from agent.text.masking import (
@@ -41,6 +44,26 @@ def test_urls_and_tokens_are_masked_without_being_known(text: str, expected: str
 def test_credentials_of_a_known_url_are_masked_on_their_own(echo: str) -> None:
     remember_secret(b"ntfy://ops:p%2Fword@example.org/long-topic-name")
     assert mask(Source.LOGGED_EVENT, f"example.org said {echo}") == "example.org said •••"
+
+
+def test_log_lines_are_the_same_whether_masked_together_or_one_by_one(rng: random.Random) -> None:
+    key = "QUJD" * 10
+    remember_secret(f"first-line-of-key\n{key}\ntab\tin-a-secret".encode())
+    pieces = [
+        "first-line",
+        "-of-key",
+        key,
+        "tab\tin-a-secret",
+        "",
+        " ",
+        "\n",
+        "\x1b",
+        "é",
+        "x" * (LINE_MAX_CHARS - 9),
+    ]
+    for _ in range(100):
+        lines = ["".join(rng.choices(pieces, [30] * 9 + [1], k=3)) for _ in range(rng.randrange(6))]
+        assert log_texts(lines) == [log_text(line) for line in lines]
 
 
 def test_secret_at_the_length_limit_is_masked_before_truncation() -> None:

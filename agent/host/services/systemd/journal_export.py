@@ -29,9 +29,11 @@ class ExportParser:
         """Returns the entries that `data` completes."""
         buffer = self._unparsed + data[self._bytes_to_skip :]
         self._bytes_to_skip = max(0, self._bytes_to_skip - len(data))
-        entries = []
+        entries: list[Fields | None] = []
         position = 0
         while True:
+            if not self._size:
+                position = _read_text_entries(buffer, position, entries)
             position = self._read_text_fields(buffer, position)
             if buffer.startswith(b"\n", position):
                 entries.append(self._fields if self._size <= ENTRY_MAX_BYTES else None)
@@ -74,3 +76,20 @@ class ExportParser:
             return None
         self._size += end - start
         return min(end, len(buffer))
+
+
+def _read_text_entries(buffer: bytes, start: int, entries: list[Fields | None]) -> int:
+    """Appends the complete entries at `start` that have only text fields, and returns the position after them.
+
+    Nearly all entries are like this, and reading them whole takes half the time.
+    """
+    while start < (end := buffer.find(b"\n\n", start)) < start + ENTRY_MAX_BYTES:
+        fields = {}
+        for line in buffer[start:end].decode(errors="backslashreplace").split("\n"):
+            name, equals, value = line.partition("=")
+            if not equals:
+                return start
+            fields[name] = value
+        entries.append(fields)
+        start = end + 2
+    return start

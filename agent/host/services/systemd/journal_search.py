@@ -7,7 +7,7 @@ import logging
 import re
 from collections.abc import AsyncGenerator
 
-from agent.host.services.systemd.journalctl import JournalLine, parse_entry, read_entries
+from agent.host.services.systemd.journalctl import JournalLine, parse_entries, read_entries
 from agent.system.processes.machine import machine
 from discovery.error_log import log_and_ignore
 from discovery.errors import Refused
@@ -30,11 +30,13 @@ async def search_journal(text: str, since_ms: int | None) -> AsyncGenerator[tupl
     if since_ms is not None:
         options.append(f"--since=@{since_ms // 1000}")
     with log_and_ignore(logger, "searching the journal", OSError, Refused):
-        async with contextlib.aclosing(read_entries(("CONTAINER_NAME", *UNIT_FIELDS), options)) as entries:
-            async for entry in entries:
-                if entry is not None and (unit := _service_of(entry)):
-                    for line in reversed(parse_entry(entry)):
-                        yield unit, line
+        async with contextlib.aclosing(read_entries(("CONTAINER_NAME", *UNIT_FIELDS), options)) as batches:
+            async for batch in batches:
+                entries = [entry for entry in batch if entry]
+                for entry, lines in zip(entries, parse_entries(entries), strict=True):
+                    if unit := _service_of(entry):
+                        for line in reversed(lines):
+                            yield unit, line
 
 
 def _service_of(entry: dict[str, str]) -> str | None:

@@ -7,14 +7,18 @@ import contextlib
 import logging
 import os
 import re
+import sys
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Hashable, Iterable, Sequence
 from functools import partial
+from itertools import chain, takewhile
 from math import inf
 from pathlib import Path
-from typing import Generic, NamedTuple, TypeVar
+from typing import Generic, TypeVar
 
-from agent.host.log_query import LogQuery, log_text, next_position, split_position
+import msgspec
+
+from agent.host.log_query import LogQuery, log_text, log_texts, next_position, split_position
 from agent.host.services.service import ABRUPT_KILL_REASONS, START_FAILED
 from agent.host.sysfs import sorted_glob
 from agent.protocol.api.logs import Position, SentLine
@@ -23,7 +27,7 @@ from agent.system.files.path_calls import call_on_path
 from agent.system.platform.privileges import agent_user, group_grant
 from agent.system.processes.run_program import open_output
 from agent.text.cause_line import LAST_MS, LINES_READ, cause_line, looks_like_error
-from agent.text.masking import Masked, Source, mask
+from agent.text.masking import Masked, Source, mask, mask_lines
 from discovery.bounded_dict import BoundedDict
 from discovery.error_log import log_and_ignore
 from discovery.errors import Refused
@@ -60,7 +64,7 @@ EARLY_LINE_MS = 1000
 """Time by which a program's first lines may precede systemd's message about its start, on a busy host."""
 
 
-class JournalLine(NamedTuple):
+class JournalLine(msgspec.Struct, frozen=True):
     """One line of a journal message. `by` is the program that logged the line, and `number` is its journal position."""
 
     at_ms: int | None
@@ -77,8 +81,8 @@ async def read_journal(
     namespace: str = "",
     uid: int | None = None,
     instances: Sequence[str] = (),
-) -> AsyncGenerator[JournalLine, None]:
-    """Yields the lines of a unit's journal that match `query`, oldest first, reading no more than necessary.
+) -> AsyncGenerator[list[JournalLine], None]:
+    """Yields batches of the lines of a unit's journal that match `query`, oldest first. Reads no more than necessary.
 
     `own` selects a `systemctl --user` unit. `namespace` is the unit's `LogNamespace=`, read along with the default journal.
     `uid` selects the unit of another user. `instances` are further units whose lines are included.
@@ -99,44 +103,46 @@ async def read_journal(
     if namespace:
         options.append(f"--namespace=+{namespace}")
 
-    newest: list[JournalLine] = []
-    async with contextlib.aclosing(_matching_lines(_read_messages(name, options), query, backwards)) as lines:
-        async for line in lines:
-            if backwards:
-                newest.append(line)
-            else:
-                yield line
-    for line in reversed(newest):
-        yield line
+    batches = _matching_lines(_read_messages(name, options), query, backwards)
+    async with contextlib.aclosing(batches):
+        if backwards:
+            yield [line async for lines in batches for line in lines][::-1]
+        else:
+            async for lines in batches:
+                yield lines
 
 
 async def read_host_journal(query: LogQuery) -> AsyncGenerator[SentLine, None]:
     """Yields the matching journal lines of all system services, each prefixed with the program that logged it."""
-    async with contextlib.aclosing(read_journal("*.service", query, own=False)) as lines:
-        async for line in lines:
-            text = f"{clean(line.by, escape=True)}: {line.line}" if line.by else line.line
-            sent: SentLine = {"at_ms": line.at_ms, "line": mask(Source.UNIT_LOG, text)}
-            yield sent if query.from_line is None else {**sent, "number": line.number}
+    async with contextlib.aclosing(read_journal("*.service", query, own=False)) as batches:
+        async for lines in batches:
+            texts = [
+                f"{clean(line.by, escape=True)}: {line.line}" if line.by else line.line for line in lines
+            ]
+            for line, text in zip(lines, mask_lines(Source.UNIT_LOG, texts), strict=True):
+                sent: SentLine = {"at_ms": line.at_ms, "line": text}
+                yield sent if query.from_line is None else {**sent, "number": line.number}
 
 
 async def _matching_lines(
-    messages: AsyncGenerator[list[JournalLine], None], query: LogQuery, backwards: bool
-) -> AsyncGenerator[JournalLine, None]:
-    """Yields the lines of `messages` that match `query`, in reading order, up to the query's limit."""
-    remaining = inf if query.limit is None or query.follow else query.limit
-    async with contextlib.aclosing(messages):
-        async for message in messages:
-            lines = _lines_in_range(message, query)
-            for line in reversed(lines) if backwards else lines:
-                # When reading newest first (`backwards`), the first line older than `since_ms` ends the search.
-                # A line without a timestamp, or a query without a start time, is never past the range.
-                is_past_range = backwards and (line.at_ms or inf) < (query.since_ms or 0)
-                if remaining <= 0 or is_past_range:
-                    return
-                if query.matches(line.at_ms, line.line):
-                    remaining -= 1
-                    yield line
-            if remaining <= 0:
+    batches: AsyncGenerator[list[list[JournalLine]], None], query: LogQuery, backwards: bool
+) -> AsyncGenerator[list[JournalLine], None]:
+    """Yields the lines that match `query` for each batch of messages, in reading order, up to the query's limit."""
+    remaining = sys.maxsize if query.limit is None or query.follow else query.limit
+    # When reading newest first, the first line older than `since_ms` ends the search.
+    oldest_ms = query.since_ms if backwards else None
+    async with contextlib.aclosing(batches):
+        async for messages in batches:
+            if query.from_line is not None or query.to_line is not None:
+                messages = [_lines_in_range(message, query) for message in messages]
+            lines = list(chain.from_iterable(map(reversed, messages) if backwards else messages))
+            recent = (
+                list(takewhile(lambda line: (line.at_ms or inf) >= oldest_ms, lines)) if oldest_ms else lines
+            )
+            matching = [line for line in recent if query.matches(line.at_ms, line.line)]
+            yield matching[:remaining]
+            remaining -= len(matching)
+            if remaining <= 0 or len(recent) < len(lines):
                 return
 
 
@@ -177,8 +183,6 @@ def _lines_option(query: LogQuery) -> list[str]:
 
 def _lines_in_range(lines: list[JournalLine], query: LogQuery) -> list[JournalLine]:
     """Returns the lines of one journal message that lie between the query's `from_line` and `to_line`."""
-    if query.from_line is None and query.to_line is None:
-        return lines
 
     def index_of(position: Position | None) -> int | None:
         """Returns the index of the line at `position`, or None if that line isn't part of this message."""
@@ -190,20 +194,27 @@ def _lines_in_range(lines: list[JournalLine], query: LogQuery) -> list[JournalLi
     return lines[index_of(query.from_line) : index_of(query.to_line)]
 
 
-async def _read_messages(name: str, options: list[str]) -> AsyncGenerator[list[JournalLine], None]:
-    """Yields the lines of each message that journalctl prints."""
+async def _read_messages(name: str, options: list[str]) -> AsyncGenerator[list[list[JournalLine]], None]:
+    """Yields batches of the messages that journalctl prints, each message as a list of its lines."""
     has_lines = False
     position: Position = 0
     try:
-        async with contextlib.aclosing(read_entries(("SYSLOG_IDENTIFIER",), options)) as entries:
-            async for entry in entries:
-                if entry is None:
+        async with contextlib.aclosing(read_entries(("SYSLOG_IDENTIFIER",), options)) as batches:
+            async for entries in batches:
+                messages = []
+                for entry, lines in zip(
+                    entries, parse_entries([entry or {} for entry in entries]), strict=True
+                ):
+                    if entry is None:
+                        messages.append(
+                            [JournalLine(None, log_text(TOO_LONG), None, next_position(position))]
+                        )
+                    elif lines:
+                        position = lines[-1].number
+                        messages.append(lines)
+                if messages:
                     has_lines = True
-                    yield [JournalLine(None, log_text(TOO_LONG), None, next_position(position))]
-                elif lines := parse_entry(entry):
-                    has_lines = True
-                    position = lines[-1].number
-                    yield lines
+                    yield messages
         if not has_lines and not await call_on_path(JOURNAL_FOLDERS[0], lambda: _journal_files("*")):
             raise Refused("unsupported", NO_JOURNAL)
     except OSError as error:
@@ -214,9 +225,10 @@ async def _read_messages(name: str, options: list[str]) -> AsyncGenerator[list[J
 
 async def read_entries(
     fields: Iterable[str], options: Iterable[str]
-) -> AsyncGenerator[dict[str, str] | None, None]:
-    """Runs journalctl, and yields each entry with its cursor, its times, MESSAGE and `fields`; None if it is too long.
+) -> AsyncGenerator[list[dict[str, str] | None], None]:
+    """Runs journalctl, and yields the entries that arrive together as one list.
 
+    An entry has its cursor, its times, MESSAGE and `fields`, or is None if it is too long.
     Raises OSError if journalctl can't be run, and Refused if it prints only an error.
     """
     from agent.host.services.systemd.journal_export import (
@@ -229,9 +241,9 @@ async def read_entries(
     async with open_output(argv, READ_BYTES) as (output, errors):
         has_entries = False
         while data := await output.read(READ_BYTES):
-            for entry in parser.feed(data):
+            if entries := parser.feed(data):
                 has_entries = True
-                yield entry
+                yield entries
         if has_entries:
             return
         message = (await errors.read()).decode(errors="backslashreplace").strip()
@@ -276,19 +288,22 @@ def journal_permission_message() -> str:
     return f"user {agent_user()}, which runs the agent, may not read the journal; {group_grant('systemd-journal')}"
 
 
-def parse_entry(entry: dict[str, str]) -> list[JournalLine]:
-    """Returns the masked lines of a journal entry; empty if the entry has no message."""
-    message = entry.get("MESSAGE")
-    if message is None:
-        return []
-
-    identifier = entry.get("SYSLOG_IDENTIFIER")
-    at_ms = host_time_ms(entry.get("__REALTIME_TIMESTAMP"), 10**6)
-    cursor = entry.get("__CURSOR")
-    return [
-        JournalLine(at_ms, log_text(line), identifier, f"{cursor}#{index}")
-        for index, line in enumerate(message.splitlines() or [""])
-    ]
+def parse_entries(entries: Sequence[dict[str, str]]) -> list[list[JournalLine]]:
+    """Returns the masked lines of each journal entry; none for an entry without a message."""
+    messages = [(entry["MESSAGE"].splitlines() or [""]) if "MESSAGE" in entry else [] for entry in entries]
+    texts = iter(log_texts(list(chain.from_iterable(messages))))
+    parsed = []
+    for entry, message in zip(entries, messages, strict=True):
+        identifier = entry.get("SYSLOG_IDENTIFIER")
+        at_ms = host_time_ms(entry.get("__REALTIME_TIMESTAMP"), 10**6)
+        cursor = entry.get("__CURSOR")
+        parsed.append(
+            [
+                JournalLine(at_ms, next(texts), identifier, f"{cursor}#{index}")
+                for index in range(len(message))
+            ]
+        )
+    return parsed
 
 
 _SYSTEMD_START_ERROR = re.compile(r"Failed to load environment files: .*")
@@ -342,7 +357,7 @@ def _last_run_output(lines: list[JournalLine]) -> list[JournalLine]:
             next_run_lines = []
             has_stopped = False
         elif match := _SYSTEMD_START_ERROR.search(line.line):
-            messages.append(line._replace(line=log_text(match[0])))
+            messages.append(msgspec.structs.replace(line, line=log_text(match[0])))
         elif "Failed with result" in line.line:
             next_run_lines = []
         elif "Scheduled restart job" in line.line:
@@ -445,7 +460,6 @@ class FailureMessages(Lookups[str]):
         lines: list[JournalLine] = []
         with log_and_ignore(logger, "reading the journal of a failed unit", Refused, TimeoutError):
             async with asyncio.timeout(LOOKUP_TIMEOUT_S):
-                lines = [
-                    line async for line in read_journal(name, LogQuery(LINES_READ), own=own, uid=self._uid)
-                ]
+                batches = read_journal(name, LogQuery(LINES_READ), own=own, uid=self._uid)
+                lines = [line async for batch in batches for line in batch]
         return failure_line(await with_file_errors(name, lines, own=own, uid=self._uid))

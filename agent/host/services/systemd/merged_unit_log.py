@@ -50,10 +50,11 @@ async def read_unit_log(name: str, query: LogQuery, bus: Bus | None = None) -> A
     async def journal(selection: LogQuery) -> AsyncGenerator[Entry, None]:
         own = bus is not None and bus.own
         uid = bus.uid if bus is not None else None
-        lines = read_journal(name, selection, own=own, namespace=namespace, uid=uid, instances=instances)
-        async with contextlib.aclosing(lines):
-            async for line in lines:
-                yield Entry(line.at_ms or 0, JOURNAL_RANK, str(line.number), line.at_ms, line.line)
+        batches = read_journal(name, selection, own=own, namespace=namespace, uid=uid, instances=instances)
+        async with contextlib.aclosing(batches):
+            async for batch in batches:
+                for line in batch:
+                    yield Entry(line.at_ms or 0, JOURNAL_RANK, str(line.number), line.at_ms, line.line)
 
     files = await files_of(bus, name)
     note = "" if files or query.selects else _output_note(name, output, pid)

@@ -83,13 +83,11 @@ async def _read(
 
     entries: list[_Entry] = []
     async with asyncio.timeout(TIMEOUT_S), contextlib.aclosing(read_entries(fields, options)) as output:
-        async for data in output:
-            entry = _parse(data or {}, fields)
-            if entry is None:
-                continue
-            if entry.at_ms < since_ms or len(entries) == ENTRIES_MAX:
-                break
-            entries.append(entry)
+        async for batch in output:
+            for entry in filter(None, (_parse(data or {}, fields) for data in batch)):
+                if entry.at_ms < since_ms or len(entries) == ENTRIES_MAX:
+                    return entries
+                entries.append(entry)
     return entries
 
 

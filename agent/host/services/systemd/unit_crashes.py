@@ -223,7 +223,7 @@ def _parse_crashes(failures: list[JournalLine], restart: _Restart) -> tuple[Cras
 
 
 async def _read_lines(name: str, query: LogQuery, *, own: bool, uid: int | None) -> list[JournalLine]:
-    return [line async for line in read_journal(name, query, own=own, uid=uid)]
+    return [line async for lines in read_journal(name, query, own=own, uid=uid) for line in lines]
 
 
 async def last_crash(name: str, since_ms: int, *, own: bool, uid: int | None = None) -> str | None:

@@ -184,10 +184,11 @@ async def read_manager_entries(bus: Bus, name: str) -> list[ManagerEntry]:
     """Returns systemd's last entries about a unit in this boot; empty if the journal is unreadable."""
     uid = os.geteuid() if bus.uid is None else bus.uid
     matches = [f"USER_UNIT={name}", f"_UID={uid}"] if bus.own else [f"UNIT={name}", "_PID=1"]
-    entries = read_entries(("JOB_TYPE", "PRIORITY"), ["--boot", f"--lines={JOURNAL_ENTRIES}", *matches])
+    batches = read_entries(("JOB_TYPE", "PRIORITY"), ["--boot", f"--lines={JOURNAL_ENTRIES}", *matches])
     try:
-        async with asyncio.timeout(LOOKUP_TIMEOUT_S), contextlib.aclosing(entries):
-            return [msgspec.convert(entry, ManagerEntry, strict=False) async for entry in entries if entry]
+        async with asyncio.timeout(LOOKUP_TIMEOUT_S), contextlib.aclosing(batches):
+            entries = [entry async for batch in batches for entry in batch if entry]
+        return msgspec.convert(entries, list[ManagerEntry], strict=False)
     except (OSError, Refused, msgspec.ValidationError) as error:
         logger.debug("can't read the journal of %s: %s", name, type(error).__name__)
         return []

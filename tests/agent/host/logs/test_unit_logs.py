@@ -32,8 +32,7 @@ def test_cause_comes_from_a_file_only_if_the_failed_run_wrote_it(
     logs, monkeypatch, name, lines, modified, cause
 ):
     async def read_journal(*args, **options):
-        for line in RUN:
-            yield line
+        yield RUN
 
     path = write(logs / name, lines, modified)
     monkeypatch.setattr(journalctl, "read_journal", read_journal)

@@ -169,8 +169,7 @@ class SimulatedSystemd(FakeSystemd):
             if float(since_s) <= int(entry["__REALTIME_TIMESTAMP"]) / 1e6 <= float(until_s)
             and re.search(values.get("--grep", [""])[0], entry["MESSAGE"])
         ]
-        for entry in reversed(entries) if "--reverse" in values else entries:
-            yield entry
+        yield entries[::-1] if "--reverse" in values else entries
 
     # --- units
 

@@ -15,7 +15,7 @@ from agent.host.services.service import (
     unit_reason,
     unit_state,
 )
-from agent.host.services.systemd.journalctl import JournalLine, failure_line, parse_entry
+from agent.host.services.systemd.journalctl import JournalLine, failure_line, parse_entries
 from agent.spec.unit_names import find_protected_name
 from discovery.errors import Refused
 
@@ -182,13 +182,15 @@ def test_process_tree_has_session_and_descendants_and_counts_shared_memory_once(
 
 def test_journal_message_with_several_lines_or_bytes_is_split_into_lines() -> None:
     message = {"__CURSOR": "s=1;i=2", "__REALTIME_TIMESTAMP": "1700000000123456", "MESSAGE": "one\ntwo"}
-    assert parse_entry(message) == [
-        (1700000000123, "one", None, "s=1;i=2#0"),
-        (1700000000123, "two", None, "s=1;i=2#1"),
+    two_lines, nothing, (line,) = parse_entries(
+        [message, {}, {"MESSAGE": "hi\x1b", "SYSLOG_IDENTIFIER": "x"}]
+    )
+    assert two_lines == [
+        JournalLine(1700000000123, "one", None, "s=1;i=2#0"),
+        JournalLine(1700000000123, "two", None, "s=1;i=2#1"),
     ]
-    (line,) = parse_entry({"MESSAGE": "hi\x1b", "SYSLOG_IDENTIFIER": "x"})
-    assert line[:3] == (None, "hi\\x1b", "x")
-    assert parse_entry({}) == []
+    assert (line.at_ms, line.line, line.by) == (None, "hi\\x1b", "x")
+    assert nothing == []
 
 
 def test_failure_line_is_first_error_since_last_start() -> None:

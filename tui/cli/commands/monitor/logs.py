@@ -303,20 +303,18 @@ class _ProgramLog:
 
 
 def _format_lines(items: Iterable[SentLine], label: str) -> str:
-    from agent.text.formatting import finite_number
     from agent.views.events.logs import LogSource, item_text
     from tui.cli.text_table import printed_time
 
-    def second_of(item: SentLine) -> float | None:
-        at_ms = finite_number(item.get("at_ms"))
-        return None if at_ms is None else at_ms // 1000 * 1000
+    def second_of(item: SentLine) -> int | None:
+        at_ms = item.get("at_ms")
+        return at_ms // 1000 * 1000 if isinstance(at_ms, int) else None
 
     source = LogSource("", "", daemon="-")
     lines = []
     for at_ms, same_second in groupby(items, key=second_of):
-        time = printed_time(at_ms)
-        for item in same_second:
-            lines.append("  ".join(filter(None, (time, label, item_text(source, item, sys.maxsize)))))
+        prefix = "".join(f"{part}  " for part in (printed_time(at_ms), label) if part)
+        lines += [(prefix + item_text(source, item, sys.maxsize)).rstrip() for item in same_second]
     return "\n".join(lines)
 
 

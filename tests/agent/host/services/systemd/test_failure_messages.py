@@ -33,7 +33,7 @@ class SlowJournal:
             await asyncio.sleep(self.delay_s)
         finally:
             self.running -= 1
-        yield JournalLine(at_ms=1, line=CAUSE, by="shop", number=None)
+        yield [JournalLine(at_ms=1, line=CAUSE, by="shop", number=None)]
 
 
 async def timed_message(messages: FailureMessages, name: str = "shop.service") -> tuple[str, float]:

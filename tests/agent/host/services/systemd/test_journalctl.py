@@ -29,7 +29,11 @@ for text in ("short", "x" * 5000, "y" * {longest}, "last"):
 
 
 async def read(name: str) -> list[Any]:
-    return [line.line async for line in read_journal(name, LogQuery(10, oldest=True), own=False)]
+    return [
+        line.line
+        async for lines in read_journal(name, LogQuery(10, oldest=True), own=False)
+        for line in lines
+    ]
 
 
 @pytest.mark.real_time
@@ -115,7 +119,7 @@ def test_page_of_a_journal_is_read_from_its_place_and_no_further(
     monkeypatch.setenv("PATH", str(tmp_path))
 
     async def page(query: LogQuery) -> list[JournalLine]:
-        return [line async for line in read_journal("web.service", query, own=False)]
+        return [line async for lines in read_journal("web.service", query, own=False) for line in lines]
 
     async def main() -> None:
         every = await page(LogQuery(None, from_line=0))

@@ -70,13 +70,15 @@ class Host:
         entry = {"MESSAGE_ID": message_id, "UNIT": JOB, "INVOCATION_ID": run_id}
         self.journal.append({**entry, "__REALTIME_TIMESTAMP": str(self.now_ms * 1000)})
 
-    async def read_entries(self, fields: object, options: list[str]) -> AsyncIterator[dict[str, str] | None]:
+    async def read_entries(
+        self, fields: object, options: list[str]
+    ) -> AsyncIterator[list[dict[str, str] | None]]:
         if not self.has_journal:
             raise FileNotFoundError
-        yield None
+        yield [None]
         for entry in reversed(self.journal):
             if f"MESSAGE_ID={entry['MESSAGE_ID']}" in options:
-                yield entry
+                yield [entry]
 
     async def verdict(self, after_s: int = 5) -> str:
         self.now_ms += after_s * 1000

@@ -59,11 +59,13 @@ def test_restarted_unit_has_failed_for_a_minute_and_its_journal_is_read_once(
 ) -> None:
     reads = []
 
-    async def read_journal(name: str, query: LogQuery, *, own: bool, uid: None) -> AsyncIterator[JournalLine]:
+    async def read_journal(
+        name: str, query: LogQuery, *, own: bool, uid: None
+    ) -> AsyncIterator[list[JournalLine]]:
         reads.append(name)
         for line in journal_of_run("code=exited, status=3", "exit-code") if name != "worker.service" else ():
             if query.text in line.line:
-                yield line
+                yield [line]
 
     async def scenario(there: FakeSystemd) -> None:
         for name, restarts in (("web.service", 2), ("worker.service", 2), ("started-by-hand.service", 0)):

@@ -58,7 +58,7 @@ class User:
 def ann(socket_folder, monkeypatch):
     async def entries(fields, options):
         if f"_SYSTEMD_OWNER_UID={os.geteuid()}" in options:
-            yield {"MESSAGE": "no database"}
+            yield [{"MESSAGE": "no database"}]
 
     bus = Bus(f"unix:path={socket_folder}/private", own=True, uid=os.geteuid())
     monkeypatch.setattr(user_units, "find_user_buses", AsyncMock(return_value={"ann": bus}))
