@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import fcntl
 import logging
 import os
 import signal
@@ -212,6 +213,9 @@ async def open_output(argv: Sequence[str], buffer_bytes: int) -> AsyncIterator[l
                 protocol = partial(asyncio.StreamReaderProtocol, reader)
                 transport, _ = await loop.connect_read_pipe(protocol, os.fdopen(read_fd, "rb", 0))
                 parent_cleanup.callback(transport.close)
+            # With a larger pipe, the program keeps working while its earlier output is processed.
+            with contextlib.suppress(OSError, AttributeError):  # over the user's limit, or not Linux
+                fcntl.fcntl(write_fds[0], fcntl.F_SETPIPE_SZ, buffer_bytes)
             child = await start_program(Program(argv), stdin=None, stdout=write_fds[0], stderr=write_fds[1])
         parent_cleanup.callback(child.kill)
         yield readers

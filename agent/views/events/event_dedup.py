@@ -83,7 +83,7 @@ class SeenLines:
 
         A new line may be older than the last one, because some of the files in a merged log have only whole seconds.
         """
-        if self._expected_repeats.get((at_ms, line)):
+        if self._expected_repeats and self._expected_repeats.get((at_ms, line)):
             self._expected_repeats[at_ms, line] -= 1
             if at_ms is not None:
                 self._oldest_ms = None

@@ -37,7 +37,7 @@ logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-READ_BYTES = 1 << 16
+READ_BYTES = 1 << 18
 JOURNAL_FOLDERS = (Path("/var/log/journal"), Path("/run/log/journal"))
 TOO_LONG = "… a message of more than 1 MiB is omitted; journalctl on the host shows it"
 NO_JOURNAL = (
