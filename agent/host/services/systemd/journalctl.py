@@ -21,7 +21,7 @@ import msgspec
 from agent.host.log_query import LogQuery, log_text, log_texts, next_position, split_position
 from agent.host.services.service import ABRUPT_KILL_REASONS, START_FAILED
 from agent.host.sysfs import sorted_glob
-from agent.protocol.api.logs import Position, SentLine
+from agent.protocol.api.logs import JOURNAL, Position, SentLine
 from agent.system.clocks.host_time import host_time_ms
 from agent.system.files.path_calls import call_on_path
 from agent.system.platform.privileges import agent_user, group_grant
@@ -86,13 +86,14 @@ async def read_journal(
 
     `own` selects a `systemctl --user` unit. `namespace` is the unit's `LogNamespace=`, read along with the default journal.
     `uid` selects the unit of another user. `instances` are further units whose lines are included.
+    The name JOURNAL selects all lines.
     """
     if not await may_read_journal(own=own):
         raise Refused("not_permitted", f"{name}: {journal_permission_message()}")
 
     # The last N lines are cheapest to find by reading from the end.
     backwards = query.limit is not None and not (query.follow or query.oldest)
-    units = (name, *instances)
+    units = () if name == JOURNAL else (name, *instances)
     if uid is None:
         options = [f"--user-unit={unit}" if own else f"--unit={unit}" for unit in units]
     else:
@@ -113,8 +114,8 @@ async def read_journal(
 
 
 async def read_host_journal(query: LogQuery) -> AsyncGenerator[SentLine, None]:
-    """Yields the matching journal lines of all system services, each prefixed with the program that logged it."""
-    async with contextlib.aclosing(read_journal("*.service", query, own=False)) as batches:
+    """Yields the matching lines of the whole journal, each prefixed with the program that logged it."""
+    async with contextlib.aclosing(read_journal(JOURNAL, query, own=False)) as batches:
         async for lines in batches:
             texts = [
                 f"{clean(line.by, escape=True)}: {line.line}" if line.by else line.line for line in lines

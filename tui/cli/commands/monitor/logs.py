@@ -70,8 +70,8 @@ def logs(scope: Scope, source: str | None, since: int | None, until: int | None,
     A systemd service's journal is merged with the files that the service writes under /var/log. NODE:PATH prints any
     file under /var/log. Rotated files are included.
 
-    NAME can be a Compose project, which merges the logs of its containers. NODE/journal is the journal of all
-    systemd services.
+    NAME can be a Compose project, which merges the logs of its containers. NODE/journal is the whole systemd
+    journal.
 
     With NODE alone it prints the events of that node. Without NODE it merges the logs of all programs that `qd
     services` lists; with --all, of all running programs. NODE can be a filter such as tag.zone=a, which selects all

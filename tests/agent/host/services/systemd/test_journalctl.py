@@ -163,7 +163,7 @@ def test_reason_has_no_line_that_is_there_by_chance_and_no_words_that_hide_the_e
 
 
 @pytest.mark.real_time
-def test_host_journal_covers_all_services_and_names_each_program(
+def test_host_journal_covers_all_lines_and_names_each_program(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     program = tmp_path / "journalctl"
@@ -176,4 +176,4 @@ def test_host_journal_covers_all_services_and_names_each_program(
         return [item["line"] async for item in journalctl.read_host_journal(LogQuery(10))]
 
     (line,) = asyncio.run(read_all())
-    assert line.startswith("cron: ") and " --unit=*.service " in line
+    assert line.startswith("cron: ") and "--unit" not in line
