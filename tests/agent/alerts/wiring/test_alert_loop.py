@@ -6,6 +6,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
+from agent.alerts.collect.poll_schedule import HEALTHY_EVERY_S
 from agent.alerts.records.send_attempt import SendFailure
 from agent.chain.admin.admin_state import Acked, Silence
 from agent.jobs.job_state import Turns
@@ -111,9 +112,11 @@ async def test_polling_slows_down_only_while_every_change_would_be_announced(clu
         cluster.administer(acks={"x": Acked("ops", 0)})
     cluster.queries.clear()
     await asyncio.sleep(60)
-    assert cluster.queries.count(("n1", "disks")) in ((1,) if situation == "idle" else (5, 6, 7))
+    assert cluster.queries.count(("n1", "disks")) in ((0,) if situation == "idle" else (5, 6, 7))
     assert cluster.queries.count(("n2", "disks")) <= 3
     assert ("n3", "disks") not in cluster.queries
+    await asyncio.sleep(HEALTHY_EVERY_S)
+    assert ("n1", "disks") in cluster.queries
 
 
 @pytest.mark.parametrize("end", ["resumed", "overdue", pytest.param("an hour", marks=pytest.mark.slow)])
