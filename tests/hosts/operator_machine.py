@@ -193,7 +193,8 @@ class Operator:
         return wait_until(lambda: self.ask("node", node)["node"]["python"], f"{node} answers", 60)
 
     def left_running(self) -> str:
-        """Returns the processes of Quarterdeck on this machine, and the ssh logins that it has opened."""
+        """Ends the process that keeps connections. Returns Quarterdeck's other processes and ssh logins on this machine."""
+        self.shell("pkill -f '[c]li.background.server'; pidwait -f '[c]li.background.server'")
         return self.shell("pgrep -af '[q]uarterdeck|[a]gent.cli'").stdout
 
     def states(self) -> dict[str, str]:
