@@ -1,6 +1,6 @@
 """Time of copies, command output, logs and searches, beside scp, rsync, ssh and parallel-ssh at an sshd on 127.0.0.1.
 
-The logs are in a journal of this benchmark, which a `journalctl` in its own PATH selects. Each command logs in anew.
+The logs are in a journal of this benchmark, which a `journalctl` in its own PATH selects. No connection is reused.
 """
 
 from __future__ import annotations

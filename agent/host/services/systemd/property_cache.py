@@ -137,7 +137,7 @@ def _hash_folders(folders: Iterable[Path]) -> int | None:
     """Returns a hash of the change times of everything in systemd's unit folders. Does blocking I/O."""
     # Each login adds a transient unit. Such a unit is always loaded, so its own changes of state suffice.
     existing = [folder for folder in folders if folder.name != "transient" and folder.is_dir()]
-    # Each reload creates the generators' folder anew. Without that folder, a reload would go unnoticed.
+    # Each reload recreates the generators' folder. Without that folder, a reload would go unnoticed.
     if not any(folder.name == "generator" for folder in existing):
         return None
     changes = []
