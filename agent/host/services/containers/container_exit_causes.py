@@ -8,12 +8,14 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Set
+from pathlib import Path
 from typing import NamedTuple
 
 from agent.host.services.containers.container_ends import ExitTracker
 from agent.host.services.containers.container_inspection import Container, age_ms
 from agent.host.services.containers.container_logs import parse_log_line
 from agent.host.services.containers.container_state import (
+    PODMAN_CLEANUP_MS,
     container_state,
     crash_reason,
     end_event,
@@ -27,6 +29,8 @@ from agent.host.services.containers.container_state import (
 from agent.host.services.expectations import Expectations
 from agent.host.services.restart_loops import repeated_crashes, with_repeated_crashes
 from agent.host.services.service import CRASH_SHOWN_MS, UNKNOWN_CRASH_REASON, Service
+from agent.system.files.path_calls import call_on_path
+from agent.system.processes.process_id import stat_of
 from agent.system.runtime.event_log import wall_ms
 from agent.text.cause_line import LINES_READ, cause_line
 from agent.text.safe_text import elide
@@ -46,6 +50,8 @@ END_TIMEOUT_S = 10.0
 CAUSE_CELLS = 200
 FIRST_START_MS = 10_000
 """Time after its creation within which `podman run` has tried to start a container."""
+PODMAN_STOP_MS = 300
+"""Time after a container's exit within which a waiting `podman stop` has noticed it, and begun its own cleanup."""
 PODMAN_SAVES_ERRORS = (4, 4)
 """First Podman version that stores the error of a failed start in `State.Error`."""
 PODMAN_CLEARS_ERRORS = (5, 3)
@@ -267,6 +273,27 @@ def is_just_created(container: Container) -> bool:
     created_ago_ms = age_ms(container.details.get("Created"))
     has_run = parse_time_ms(container.state.get("StartedAt")) is not None
     return not has_run and created_ago_ms is not None and created_ago_ms < FIRST_START_MS
+
+
+async def is_unsettled(container: Container) -> bool:
+    """Returns True if Podman may still report a container's stop or start error, or restart the container."""
+    if not container.engine.is_libpod:
+        return False
+    if is_just_created(container):
+        return True
+    ended_ago_ms = wall_ms() - (parse_time_ms(container.state.get("FinishedAt")) or 0)
+    if container_state(container.state)[0] != "failed" or ended_ago_ms >= PODMAN_CLEANUP_MS:
+        return False
+    return ended_ago_ms < PODMAN_STOP_MS or not await _has_conmon_exited(container)
+
+
+async def _has_conmon_exited(container: Container) -> bool:
+    """Returns True if a container's monitor process is known to have exited. It waits for Podman's cleanup or restart."""
+    with log_and_ignore(logger, "finding a container's conmon", Refused, OSError, ValueError):
+        details = mapping(await container.engine.get(f"/libpod/containers/{container.id}/json"))
+        pid_file = Path(str(details.get("ConmonPidFile")))
+        return stat_of(int(await call_on_path(pid_file, pid_file.read_text))) is None
+    return False
 
 
 async def ended_by_itself(container: Container) -> bool:

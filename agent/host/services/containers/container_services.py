@@ -20,7 +20,7 @@ from agent.host.services.containers.compose import (
     with_dependencies,
 )
 from agent.host.services.containers.container_ends import ExitTracker
-from agent.host.services.containers.container_exit_causes import ExitCauses, is_just_created
+from agent.host.services.containers.container_exit_causes import ExitCauses, is_unsettled
 from agent.host.services.containers.container_inspection import (
     STORAGE_ID,
     Container,
@@ -29,11 +29,6 @@ from agent.host.services.containers.container_inspection import (
 )
 from agent.host.services.containers.container_logs import read_container_log
 from agent.host.services.containers.container_rows import ContainerDescriber, with_start_error
-from agent.host.services.containers.container_state import (
-    PODMAN_CLEANUP_MS,
-    container_state,
-    parse_time_ms,
-)
 from agent.host.services.containers.container_units import (
     BootRules,
     has_program,
@@ -57,7 +52,6 @@ from agent.protocol.api.logs import SentLine
 from agent.protocol.lists.listing import Report, UnreadSource
 from agent.protocol.reading import NEVER, READ_TIMEOUT_S, Reading
 from agent.system.files.path_calls import find_program
-from agent.system.runtime.event_log import wall_ms
 from discovery.errors import Refused, Unreachable
 
 if TYPE_CHECKING:
@@ -245,7 +239,7 @@ class Containers:
             self.docker_sockets.add(socket)
         if socket not in self._had_program:
             self._had_program[socket] = await has_program(engine.name)
-        unsettled = {each.name for each in containers if _is_unsettled(each)}
+        unsettled = {each.name for each in containers if await is_unsettled(each)}
         listed = await self._describe_all(engine, containers)
         self._unsettled_by_engine[socket] = unsettled - self._confirmed_failures(reading.value, containers)
         reading.succeed(listed)
@@ -531,12 +525,3 @@ class Containers:
         container = (await self.look_up(name)).required(name)
         async for line in read_container_log(container, self.find, limit, follow, since_ms):
             yield line
-
-
-def _is_unsettled(container: Container) -> bool:
-    """Returns True if Podman may still report a container's stop or start error, or restart the container."""
-    if container.engine.is_libpod and is_just_created(container):
-        return True
-    ended_ms = parse_time_ms(container.state.get("FinishedAt")) or 0
-    failed = container_state(container.state)[0] == "failed"
-    return failed and container.engine.is_libpod and wall_ms() - ended_ms < PODMAN_CLEANUP_MS

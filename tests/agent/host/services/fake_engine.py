@@ -31,6 +31,7 @@ class FakeEngine:
         self.status_text = ""
         """Text in the list of containers, such as `Up 3 hours`."""
         self.created: str | None = None
+        self.conmon_pid_file: Path | None = None
         self.policy = "no"
         self.restarts = 0
         self.labels: dict[str, str] = {}
@@ -136,6 +137,8 @@ class FakeEngine:
             status = "204 No Content"
         elif path in ("/containers/box/json", f"/containers/{ID}/json"):
             body = json.dumps(self.inspected()).encode()
+        elif path.endswith(f"/libpod/containers/{ID}/json") and self.conmon_pid_file:
+            body = json.dumps({"ConmonPidFile": str(self.conmon_pid_file)}).encode()
         elif method == "POST" and path.startswith(f"/containers/{ID}/"):
             verb = path.rpartition("/")[2]
             self.asked.append(verb)

@@ -75,8 +75,11 @@ def test_container_that_has_just_ended_hides_no_other_at_the_first_look(
         assert box is not None
         return [box, box._replace(id="cd" * 32, name="young")]
 
+    async def is_young(container):
+        return container.name == "young"
+
     monkeypatch.setattr(container_services, "inspect_all", two)
-    monkeypatch.setattr(container_services, "_is_unsettled", lambda container: container.name == "young")
+    monkeypatch.setattr(container_services, "is_unsettled", is_young)
     services = HostServices({"node": "n1"}, daemons=list, adopted=dict, stopped_by=lambda name: None)
 
     async def main() -> None:

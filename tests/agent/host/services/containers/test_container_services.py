@@ -19,6 +19,8 @@ from agent.host.services.own_cgroup import find_container_ids
 from discovery.errors import Refused
 from tests.agent.host.services.fake_engine import ID, FakeEngine, container_engine
 
+UNUSED_PID = 2**22
+
 
 def control_of(containers: Containers) -> container_control.ContainerControl:
     return container_control.ContainerControl(
@@ -351,9 +353,28 @@ def test_end_that_podman_may_still_explain_is_unsettled_however_long_the_list_ta
 
         there.ends(1)
         ended_ms = parse_time_ms(there.state["FinishedAt"])
-        monkeypatch.setattr(containers_module, "wall_ms", clock_ms)
         monkeypatch.setattr(container_exit_causes, "wall_ms", clock_ms)
         assert await containers.failed() == [] and containers.unsettled == {"box"}
+
+    run_scenario(socket_folder, monkeypatch, scenario)
+
+
+@pytest.mark.parametrize(
+    ("pid", "ended_ago_ms", "has_failed"),
+    [(UNUSED_PID, 500, True), (UNUSED_PID, 100, False), (1, 500, False), (1, 3000, True), ("", 500, False)],
+)
+def test_podman_exit_is_a_failure_once_conmon_has_exited(
+    socket_folder, monkeypatch, pid, ended_ago_ms, has_failed
+):
+    monkeypatch.setattr(DockerApi, "is_libpod", True)
+
+    async def scenario(podman, containers):
+        podman.conmon_pid_file = socket_folder / "conmon.pid"
+        podman.conmon_pid_file.write_text(str(pid))
+        podman.ends(1)
+        now_ms = parse_time_ms(podman.state["FinishedAt"]) + ended_ago_ms
+        monkeypatch.setattr(container_exit_causes, "wall_ms", lambda: now_ms)
+        assert bool(await containers.failed()) is has_failed
 
     run_scenario(socket_folder, monkeypatch, scenario)
 
@@ -390,7 +411,7 @@ def test_container_that_has_ended_just_now_at_every_look_has_failed(
 
 def test_reading_another_engine_leaves_a_podman_exit_unsettled(socket_folder, monkeypatch):
     monkeypatch.setattr(DockerApi, "is_libpod", True)
-    monkeypatch.setattr(containers_module, "PODMAN_CLEANUP_MS", 600_000)
+    monkeypatch.setattr(container_exit_causes, "PODMAN_CLEANUP_MS", 600_000)
 
     async def scenario(podman, containers):
         podman.ends(1)
