@@ -91,6 +91,7 @@ def test_typo_is_previewed_and_then_rolled_back_on_the_first_host(two: Fleet, si
     assert [(row["node"], row["status"]) for row in rows] == [("a", None), ("b", None), ("a", 0), ("b", 0)]
     assert rows[0].keys() == keys_of("copy").keys() and site.log()[2:] == ["a good", "b good"]
     assert site.files() == {"site": "good", "extra": "folder", "added": "added"}
+    assert "a, b: no changes, but --then still runs" in two.qd(*site.copy_words("good"), "--dry-run").stdout
 
 
 @pytest.mark.parametrize("flags", [("--at-once",), ("--confirm", "5m")])

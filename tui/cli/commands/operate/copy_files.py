@@ -282,10 +282,11 @@ def _diff(request: CopyRequest, source: CopySource, hosts: Sequence[HostCopy]) -
                 for line in diff_lines(source.files[name], file, request.mode, request.owner)
             )
             names_by_diff.setdefault(lines, []).append(host.target.name)
+    unchanged = " no changes, but --then still runs" if request.then else " no changes"
     return [
         line
         for lines, names in names_by_diff.items()
-        for line in (f"{', '.join(names)}:{'' if lines else ' no changes'}", *lines)
+        for line in (f"{', '.join(names)}:{'' if lines else unchanged}", *lines)
     ]
 
 
