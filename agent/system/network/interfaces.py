@@ -74,21 +74,20 @@ def interface_addresses() -> list[tuple[str, Address]]:
 def interface_networks() -> list[tuple[str, Network]]:
     """Returns (interface name, address with prefix length) for each IP address of this host, IPv4 first."""
     try:
-        networks = list(_networks_from_psutil())
-    except UnicodeDecodeError:  # psutil lists nothing if the name of any interface is not UTF-8
+        networks = list(_networks_from_ifaddr())
+    except UnicodeDecodeError:  # ifaddr lists nothing if the name of any interface is not UTF-8
         networks = _networks_from_ip()
     return sorted(networks, key=lambda each: each[1].version)
 
 
-def _networks_from_psutil() -> Iterator[tuple[str, Network]]:
-    import psutil  # late: most commands list no addresses
+def _networks_from_ifaddr() -> Iterator[tuple[str, Network]]:
+    import ifaddr  # late: most commands list no addresses
 
-    for name, entries in psutil.net_if_addrs().items():
-        for entry in entries:
-            if entry.family in (socket.AF_INET, socket.AF_INET6) and entry.netmask:
-                address = entry.address.partition("%")[0]
-                prefix_bits = int(ipaddress.ip_address(entry.netmask)).bit_count()
-                yield name, ipaddress.ip_interface((address, prefix_bits))
+    for adapter in ifaddr.get_adapters():
+        for entry in adapter.ips:
+            # An IPv6 address comes with its flow info and scope id.
+            address = entry.ip if isinstance(entry.ip, str) else entry.ip[0]
+            yield adapter.name, ipaddress.ip_interface((address, entry.network_prefix))
 
 
 def _networks_from_ip() -> list[tuple[str, Network]]:
