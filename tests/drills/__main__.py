@@ -74,7 +74,7 @@ def run_drill(folder: Path, records: bool, which: tuple[str, str]) -> tuple[tupl
                 run.prepare()
             if pace == "calm":
                 time.sleep(QUIET_S)
-            with lab.slowed() if pace == "slow" else contextlib.nullcontext():
+            with lab.slowed(stalls=DRILLS[name].stalls) if pace == "slow" else contextlib.nullcontext():
                 run.play()
         except Exception as error:
             run.outcome.faults.append(f"a step has failed: {textwrap.shorten(str(error), 100)}")

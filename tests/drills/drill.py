@@ -88,6 +88,8 @@ class Drill:
     """Comes last, and fails if the drill hasn't played what it should."""
     by_mail: bool = False
     """True if the mails are judged, and not the phone."""
+    stalls: bool = True
+    """False if a slow host must never stand still as a whole, because freezing a process costs it CPU time."""
     systems: tuple[str, ...] = ()
     """For the test machine: the systems on which it runs, if not on all."""
     usually_on: str = ""

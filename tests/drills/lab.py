@@ -82,8 +82,8 @@ class Lab:
         wait_until(lambda: self.operator.sees(*HOSTS), "all hosts are alive", 300, 2)
 
     @contextlib.contextmanager
-    def slowed(self) -> Iterator[None]:
-        """Makes the hosts slow: an answer of systemd or an engine takes up to two seconds, and all else stutters.
+    def slowed(self, *, stalls: bool) -> Iterator[None]:
+        """Makes the hosts slow: systemd and the engines take up to two seconds to respond. With `stalls`, all else stutters.
 
         The kernel's freezer does that. Unlike a load, it takes no processor time from the other drills.
         """
@@ -96,7 +96,7 @@ class Lab:
 
         def stutter() -> None:
             while not ended.wait(RUN_S):
-                freeze(("", *SLOW_PARTS), True)
+                freeze(("", *SLOW_PARTS) if stalls else SLOW_PARTS, True)
                 time.sleep(STALL_S)
                 freeze(("",), False)
                 time.sleep(PARTS_STALL_S)

@@ -154,7 +154,7 @@ SERVICES = [
     Drill("timer-job-fails", prepare=s.TIMER,
           do=(s.LOSE_DATABASE, "systemctl start dump.timer"), fix=(s.RESTORE_DATABASE, "systemctl start dump"),
           rings=service_failed("dump", "No such file")),
-    Drill("timer-job-hangs", prepare=s.frequent_job("test -e /srv/app/db || sleep infinity"),
+    Drill("timer-job-hangs", prepare=s.frequent_job("test -e /srv/app/db || sleep infinity"), stalls=False,
           do=s.LOSE_DATABASE, fix=(s.RESTORE_DATABASE, "systemctl restart dump"),
           rings=service_failed("dump", "hangs, no CPU", 30 + 10 + HUNG_JOB_S + 10)),
     Drill("container-never-started", prepare=(s.COMPOSE_PROJECT, pause(EXPECTED_S + EXPECTED_LAG_S)),
