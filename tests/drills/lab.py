@@ -27,6 +27,8 @@ SLOW_PARTS = (
     "init.scope",
     *(f"system.slice/{name}.service" for name in ("dbus", "podman", "docker")),
 )
+HIDE_LOAD = "cp /proc/stat /run/stat; mount --bind /run/stat /proc/stat"
+"""A container sees the CPU load of all other drills, whose changes would keep its agent from becoming quiet."""
 STALL_S, PARTS_STALL_S, RUN_S = 0.3, 1.7, 0.5
 """A slow host stands still, then runs without systemd, D-Bus and the engines, then runs as a whole; again and again."""
 
@@ -78,6 +80,9 @@ class Lab:
     def start(self) -> None:
         """Boots all machines, and waits until the hosts see each other."""
         self.boot(*self.network.machines)
+        for host in self.hosts:
+            if isinstance(host, NspawnHost):
+                host.output(HIDE_LOAD)
         self.receivers.wait()
         wait_until(lambda: self.operator.sees(*HOSTS), "all hosts are alive", 300, 2)
 

@@ -327,7 +327,7 @@ ORDINARY = [
     Drill("quarterdeck-upgrade", spec=NGINX, do=s.upgrade_quarterdeck),
     Drill("nightly-backup", prepare=s.DATA_DISK, quiet_s=disk_full("").bound_s,
           do="for part in $(seq 19); do fallocate -l 5M /mnt/logs/$part; sleep 3; done; sleep 20; rm /mnt/logs/*"),
-    Drill("full-cpu", prepare=s.agent_setting("Environment=QD_CPU_BUDGET=10"),
+    Drill("full-cpu", prepare=("umount /proc/stat", s.agent_setting("Environment=QD_CPU_BUDGET=10")),
           do=("systemd-run chrt --idle 0 timeout 120 sh -c 'while :; do :; done'", shown("nodes", "degraded"))),
     Drill("laptop-sleeps", prepare=s.OPEN_CONSOLE, do=(freeze("console", "laptop"), pause(70), thaw("console", "laptop"))),
     Drill("schedule-moved", spec=s.heartbeat("backup", "1d", "5s"),
