@@ -62,7 +62,8 @@ def debian_template(suite: str = SUITE) -> Path:
     """Returns the folder with the Debian system of all hosts. Like a fresh Debian, it has neither pip nor python3-venv."""
 
     def make(folder: Path) -> None:
-        run("debootstrap", "--variant=minbase", f"--include={PACKAGES}", suite, folder)
+        # An interrupted debootstrap would leave /proc mounted in the folder, and each later attempt would fail.
+        run("unshare", "--mount", "debootstrap", "--variant=minbase", f"--include={PACKAGES}", suite, folder)
 
     return made_once(folder_for(suite, PACKAGES), make)
 
