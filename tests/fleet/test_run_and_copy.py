@@ -6,6 +6,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import re
 import signal
 import subprocess
 import time
@@ -135,6 +136,23 @@ def test_command_goes_on_while_an_agent_on_its_way_is_restarted(
         ),
         "its end is on record",
     )
+
+
+@pytest.mark.soak
+def test_command_continues_through_another_agent_if_the_first_one_hangs(tmp_path: Path) -> None:
+    with Fleet(tmp_path / "home") as fleet:
+        fleet.init()
+        agents = [fleet.agent(name).start() for name in ("a", "b", "c")]
+        fleet.converged(agents)
+        entry = re.search(r"using agent (\w+)", fleet.qd("-v", "nodes").stderr)[1]
+        target = next(name for name in fleet.agents if name != entry)
+        pid = fleet.agents[entry].pid
+        script = f"echo one; sleep 1; kill -STOP {pid}; sleep 40; echo two"
+        try:
+            done = fleet.qd("run", target, "--", "sh", "-c", script, timeout_s=120)
+        finally:
+            os.kill(pid, signal.SIGCONT)
+        assert (done.returncode, done.stdout) == (0, f"{target}:\n  one\n  two\n"), done.stderr
 
 
 def test_who_may_not_run_or_copy_is_refused_and_on_record(three: Fleet) -> None:

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from agent.mesh.network.link_silence import is_silent
 from agent.protocol.api.commands import CONFIRM_CHANGE, COPY, RUN, RUN_RESUME, ExecItem, RunResumeRequest
 from agent.protocol.api.operations import SignedRequest, WaitResult
 from agent.protocol.ops.message import RETRY_CODES
@@ -41,6 +42,7 @@ IDLE_TIMEOUT_S = 30.0
 RESUME_TIMEOUT_S = 60.0
 """Time allowed for reconnecting to a running command after its agent, or a forwarding agent, restarts."""
 RESUME_EVERY_S = 0.5
+PROBE_TIMEOUT_S = 5.0
 GONE_CODE = "no_command"
 
 Reconnect = Callable[["Target"], Awaitable["Client"]]
@@ -156,6 +158,7 @@ class _ExecStream:
         self._open(target.client, method, request)
 
     def _open(self, client: Client, method: StreamMethod[Request, ExecItem], request: Request) -> None:
+        self._link = client.link
         self._stream = client.link.stream(method, request)
         self._items = _with_idle_timeout(self._stream)
 
@@ -186,6 +189,9 @@ class _ExecStream:
         deadline = time.monotonic() + RESUME_TIMEOUT_S
         while True:
             await self.close()
+            # TCP would give up only after the target has stopped waiting for this client.
+            if await is_silent(self._link, PROBE_TIMEOUT_S):
+                self._link.abort()
             try:
                 self._open(await reconnect(self._target), RUN_RESUME, request)
                 return await self.begin()
