@@ -27,9 +27,7 @@ from agent.system.runtime.shutdown import Shutdown
 from agent.system.runtime.tasks import report_errors
 from agent.system.runtime.ticker import (
     IDLE_MULTIPLIER,
-    QUIET_EVERY_S,
     fallback_tick,
-    is_node_quiet,
     longer_when_idle,
     tick,
     tick_unless_quiet,
@@ -65,11 +63,9 @@ class ProblemAnnouncer:
         self._components = components
         self._announced: object = None
         self._announced_s = -inf
-        self._keys = set[object]()
-        self._keys_valid_until_s = -inf
 
     async def run(self) -> None:
-        """Looks for changed problems until cancelled. A check's verdict can change without any activity here."""
+        """Looks for changed problems until cancelled. They can change without any activity, so quiet doesn't slow this."""
         while True:
             await self.check()
             await tick_unless_quiet(longer_when_idle(UPKEEP_S), quiet_s=IDLE_MULTIPLIER * UPKEEP_S)
@@ -82,13 +78,9 @@ class ProblemAnnouncer:
         is_too_soon = now < self._announced_s + ANNOUNCE_INTERVAL_MIN_S
         if not alerts.spec or components.resources.shutdown.stopping or is_too_soon:
             return
-        was_quiet = is_node_quiet()
-        if not was_quiet or now >= self._keys_valid_until_s:
-            self._keys = await self._problem_keys()
-            self._keys_valid_until_s = now + QUIET_EVERY_S - UPKEEP_S if was_quiet else -inf
         # Checks and duplicate node keys belong to no single node, so they aren't among this node's rows.
         state = (
-            self._keys,
+            await self._problem_keys(),
             components.workload.checks.verdicts(),
             components.workload.chains.duplicates.problems(),
         )
