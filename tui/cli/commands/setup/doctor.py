@@ -59,7 +59,7 @@ CLOCK_LIMIT_MS = 30_000
 SELF_TEST = "self-test"
 MARKS = {True: ("ok", "green"), None: ("warn", "yellow"), False: ("WRONG", "red")}
 OTHER_VARIABLES = frozenset({"QD_CONTAINER", "QD_DEBUG", "QD_DEPLOY_PYTHON", "QD_PERSIST"})
-"""Variables that aren't settings: the mark of the container image, a switch for developers, and `qd deploy --python`."""
+"""Valid variables that aren't settings of an agent."""
 RUN_VARIABLES = frozenset({"QD_NODE", "QD_NODE_ID", "QD_NODE_NAME"})
 """Variables that `qd run` sets for the programs that it starts, which can include `qd doctor`."""
 
