@@ -40,6 +40,8 @@ SENDER_NGINX = '[[check]]\nname = "shop"\nurl = "http://web-1/"\n'
 """With the default interval, failed probes remain the latest results for a while after the cable is back."""
 PUBLIC_SITES = "".join(check(name, f"https://{name}.example.test:8080/") for name in s.NAMES[:2])
 EACH_MINUTE = s.heartbeat("backup", "* * * * *", "30s", 'timezone = "Europe/Berlin"')
+FREQUENT_JOB = s.heartbeat("backup", "80s", "10s")
+"""Its first report must not be due before a calm drill has waited for the hosts to become quiet."""
 ONLY_BY_MAIL = '[[alert]]\nname = "check failed"\nto = ["mail"]\n'
 
 
@@ -233,11 +235,11 @@ CHECKS = [
     Drill("job-fails", spec=s.heartbeat("backup", "1d", "1h"),
           do=(s.TAKES_REPORTS, "qd heartbeat backup -- sh -c 'echo repository is locked; exit 11' || true"),
           fix="qd heartbeat backup", rings=check_failed("backup", "exit status 11, repository is locked", LIST_S)),
-    Drill("job-hangs", spec=s.heartbeat("backup", "40s", "10s"),
+    Drill("job-hangs", spec=FREQUENT_JOB,
           do=(s.TAKES_REPORTS, "qd heartbeat backup; systemd-run -u backup qd heartbeat backup -- sleep 9999"),
-          fix=s.REPORT_OFTEN, rings=check_failed("backup", "has not ended", 50)),
-    Drill("job-never-starts", spec=s.heartbeat("backup", "40s", "10s"),
-          do=(s.TAKES_REPORTS, "qd heartbeat backup"), fix=s.REPORT_OFTEN, rings=check_failed("backup", "no run", 50)),
+          fix=s.REPORT_OFTEN, rings=check_failed("backup", "has not ended", 90)),
+    Drill("job-never-starts", spec=FREQUENT_JOB,
+          do=(s.TAKES_REPORTS, "qd heartbeat backup"), fix=s.REPORT_OFTEN, rings=check_failed("backup", "no run", 90)),
 ]
 
 PATCHES = [
