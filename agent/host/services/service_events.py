@@ -29,9 +29,12 @@ Kind = Literal["unit", "container"]
 
 SETTLE_S = 0.4
 """Delay after an event. A restart has several steps, and a failed service's last lines have to reach the journal."""
-WAKES_BURST = 20
-WAKES_PER_S = 0.05
-"""Rate limit of the polls that events cause. Beyond it, as in a crash loop, changes wait for the regular poll."""
+WAKES_BURST = 30
+WAKES_PER_S = 0.25
+"""Rate limit of the polls that events cause. Beyond it, as in a crash loop, changes wait for the regular poll.
+
+Ordinary work must stay below the limit: a login and one run of a Podman container cause about twelve polls.
+"""
 DOCKER_ACTIONS = (
     "create",
     "start",
