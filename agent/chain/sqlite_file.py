@@ -53,8 +53,9 @@ class NewerFormat(Exception):
 
 def is_damaged(error: BaseException) -> bool:
     """Returns True if SQLite reports that the file itself is broken (and not a full disk or a locked file)."""
-    code = getattr(error, "sqlite_errorcode", None)
-    return code is not None and code & 0xFF in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB)
+    code = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_OK)
+    is_truncated = code == sqlite3.SQLITE_IOERR_SHORT_READ
+    return is_truncated or code & 0xFF in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB)
 
 
 def read_only_uri(path: Path) -> str:

@@ -205,6 +205,24 @@ def test_database_with_a_broken_page_keeps_facts_and_ops(path: Path) -> None:
         assert journal.verify().ok, journal.verify().damage
 
 
+def test_file_that_is_truncated_under_its_wal_opens_at_every_length(path: Path, tmp_path: Path) -> None:
+    with Journal(path, ME) as journal:
+        for _ in range(6):
+            journal.append("event", {"pad": "x" * 2000})  # SQLite reads overflow pages in another way
+    with Journal(path, ME) as journal:
+        journal.append_blocking("event", {"pad": "x" * 2000})
+        files = {file.name: file.read_bytes() for file in path.parent.glob("journal.db*")}
+
+    for length in range(1024, len(files[path.name]), 1024):
+        folder = tmp_path / str(length)
+        folder.mkdir()
+        for name, content in files.items():
+            (folder / name).write_bytes(content[:length] if name == path.name else content)
+        with Journal(folder / path.name, ME) as journal:
+            journal.append_blocking("after")
+            assert kinds(journal)[-1] == "after"
+
+
 def test_table_laid_out_otherwise_is_moved_aside(path: Path) -> None:
     path.parent.mkdir(parents=True)
     with raw(path) as db:
