@@ -256,8 +256,9 @@ class Containers:
             if await self._is_uninstalled(socket, has_socket=has_socket):
                 self._drop_engine(socket)
                 return True
-        has_ever_responded = reading.read_at != NEVER
-        return has_ever_responded and await self._retire_engine(socket)
+        if has_socket and reading.read_at == NEVER:
+            return False  # The socket may belong to an engine that systemd doesn't run.
+        return await self._retire_engine(socket)
 
     def _confirmed_failures(self, previous: list[_CachedContainer], containers: list[Container]) -> set[str]:
         """Returns the names of containers whose exit counts as a failure without waiting for a late stop event.

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from agent.host.services.containers.container_services import Containers
 from agent.host.services.containers.container_units import (
     ended_with_engine,
     is_engine_stopping,
@@ -133,6 +134,29 @@ def test_docker_that_was_stopped_is_not_asked_through_the_socket_of_systemd(
             assert (await asked(), await asked(first_start=True)) == (False, False)
             there.add("docker.service", "active")
             assert await asked()
+
+    with socket.socket(socket.AF_UNIX) as server:
+        server.bind(path)
+        asyncio.run(main())
+
+
+@pytest.mark.parametrize(("state", "is_absent"), [("inactive", True), ("failed", False)])
+def test_engine_that_ends_before_its_first_response_is_absent_if_it_was_stopped(
+    socket_folder: Path, monkeypatch: pytest.MonkeyPatch, state: str, is_absent: bool
+) -> None:
+    path = str((socket_folder / "docker.sock").resolve())
+    monkeypatch.setenv("DOCKER_HOST", f"unix://{path}")
+
+    async def main() -> None:
+        async with systemd(socket_folder) as (there, address), asyncio.timeout(60):
+            monkeypatch.setenv("DBUS_SYSTEM_BUS_ADDRESS", address)
+            there.add("docker.socket", Listen=[["Stream", path]])
+            there.add("docker.service", "active")
+            containers = Containers(dict, lambda name: None)
+            await containers.rows()
+            there.add("docker.service", state, ActiveExitTimestamp=5)
+            (unread,) = (await containers.rows(wait_s=30)).unread
+            assert unread.is_absent is is_absent
 
     with socket.socket(socket.AF_UNIX) as server:
         server.bind(path)
