@@ -4,6 +4,9 @@ LXC records nothing about a stop, and `lxc-stop --kill` gives the same exit stat
 shows, in order, when a command starts and exits, which configurations are opened, and when each container's cgroup is
 created and removed. The events name no process, and programs such as `lxc-ls` open configurations too. Each `lxc-stop`
 therefore explains only one stop: normally the last one before its exit, because the command waits for its container.
+
+inotify merges equal events that follow each other, so it can show too few parallel commands. If every container whose
+configuration was opened has ended, nothing points to another program, and the commands explain all those stops.
 """
 
 from __future__ import annotations
@@ -39,7 +42,7 @@ START = "lxc-start"
 STOPS = ("lxc-stop", "lxc-destroy")
 COMMANDS = (*STOPS, AUTOSTART, START)
 PROGRAM_EVENTS = OPENED | ACCESSED | CLOSED_UNWRITTEN
-"""inotify merges equal events that follow each other. The reads keep the starts of parallel commands apart."""
+"""The reads keep most starts of parallel commands from being merged."""
 START_TIMEOUT_S = 5.0
 """Time within which `lxc-start` opens the command socket, which makes its container count as running."""
 AMBIGUOUS_VALID_S = 30.0
@@ -62,7 +65,7 @@ class _StopCommands(msgspec.Struct):
     started: int = 0
     running: int = 0
     opened: set[str] = set()
-    """Containers whose configuration any program has opened meanwhile."""
+    """Containers whose configuration any program has opened since the first of them started."""
     candidates: set[str] = set()
     """Those of `opened` that hadn't ended before, and that no command accounts for yet."""
     ended: list[str] = []
@@ -181,10 +184,10 @@ class StopRequests:
     def _record_opened_config(self, folder: str) -> None:
         if self._start_candidates is not None:
             self._start_candidates.add(folder)
-        if self._stops.running:
-            self._stops.opened.add(folder)
-            if folder not in self._ended:
-                self._stops.candidates.add(folder)
+        # Even if no command counts as running, one whose start was merged with another's may be.
+        self._stops.opened.add(folder)
+        if folder not in self._ended:
+            self._stops.candidates.add(folder)
 
     def _record_exit(self, command: str) -> None:
         if command == START:
@@ -197,6 +200,9 @@ class StopRequests:
             self._stops.ended_before_exit += self._stops.ended
             self._stops.ended = []
             self._attribute_stop()
+            if self._stops.opened <= self._ended:
+                for folder in self._stops.ended_before_exit:
+                    self._add_request({folder})
 
     def _attribute_stop(self) -> None:
         """Records a stop request for the container that a finished stop command has probably stopped."""

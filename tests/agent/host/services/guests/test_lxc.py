@@ -142,6 +142,10 @@ def test_restart_excuses_no_later_crash_of_a_container_with_a_custom_cgroup(host
         ("run:stop run:stop read:ab end:ab exit exit read:c end:c run:stop read:c exit", "ab"),
         ("run:stop run:stop read:ac end:a exit end:c run:stop read:c exit exit", "ac"),
         ("run:stop run:stop read:ab exit exit poll wait end:abc", "ab"),
+        # inotify merges the starts or exits of parallel commands.
+        ("run:stop read:ab end:ab exit read:c end:c run:stop read:c exit", "ab"),
+        ("run:stop run:stop read:abc end:a exit end:bc exit", "abc"),
+        ("run:stop:stop read:a end:a exit read:b end:b exit end:c", "ab"),
         ("run:stop read:a end:a", "a"),
         ("run:stop read:a end:a exit end:b poll run:start read:abc begin:b poll wait", "a"),
         ("run:autostart read:abc end:a poll wait end:b exit end:c", "ab"),
@@ -157,10 +161,11 @@ def test_overlapping_commands_explain_only_the_stops_that_they_caused(host, step
     programs = []
     for step in ["poll", *steps.split(), "poll"]:
         match step.split(":"):
-            case ["run", verb]:
-                for name in ("comm", "cmdline"):
-                    host.write(f"proc/{len(programs)}/{name}", f"lxc-{verb}")
-                programs.append((host.root / f"usr/bin/lxc-{verb}").open())
+            case ["run", *verbs]:
+                for verb in verbs:
+                    for name in ("comm", "cmdline"):
+                        host.write(f"proc/{len(programs)}/{name}", f"lxc-{verb}")
+                    programs.append((host.root / f"usr/bin/lxc-{verb}").open())
                 programs[-1].read()
             case ["exit"]:
                 programs.pop().close()
