@@ -127,7 +127,12 @@ def _listen(components: Components, stack: ComponentStack) -> None:
     api = components.api
     methods = method_table(api.handlers)
     swim = components.gossip.swim
-    clock = ClockSkew(lambda: swim.present, workload.engine.set_clock_problem, context.start_ms)
+    clock = ClockSkew(
+        lambda: swim.present,
+        network.connections.push_pull,
+        workload.engine.set_clock_problem,
+        context.start_ms,
+    )
     notes: dict[NoteName, SyncNotes] = {
         "access": GuardedSyncNotes("keys", network.access_sync),
         "ring": GuardedSyncNotes("keys", network.keys),

@@ -31,12 +31,17 @@ FIRST_CHECK_S = 600.0
 class ClockSkew:
     """Compares this host's clock with the median of the members' clocks.
 
-    `present()` returns the ids of the running members. `on_change(text)` is called with a description when the skew
-    changes, and with an empty string when the clock is correct again.
+    `present()` returns the ids of the running members, and `ask(id)` starts an exchange with one of them.
+    `on_change(text)` is called with a description when the skew changes, and with an empty string when the clock is
+    correct again.
     """
 
     def __init__(
-        self, present: Callable[[], Collection[int]], on_change: Callable[[str], None], start_ms: int = 0
+        self,
+        present: Callable[[], Collection[int]],
+        ask: Callable[[int], None],
+        on_change: Callable[[str], None],
+        start_ms: int = 0,
     ) -> None:
         """Creates the monitor. `start_ms` is the Unix time at which this agent started.
 
@@ -44,6 +49,7 @@ class ClockSkew:
         """
         self._start_ms = start_ms
         self._present = present
+        self._ask = ask
         self._on_change = on_change
         self._clocks: dict[int, int | None] = {}
         """Each member's wall clock minus this host's uptime, by node id. None for a member that doubts its clock.
@@ -81,7 +87,11 @@ class ClockSkew:
         others_ms = [ms for ms in self._clocks.values() if ms is not None]
         self._inform_steady_clock(note, sum(abs(boot_ms + ms - note) < STEP_MIN_MS for ms in others_ms))
         if len(self._clocks) < min(2, len(present)):
-            return  # A third clock is needed to decide which of two is wrong.
+            # A third clock is needed to decide which of two is wrong. The periodic exchanges can take minutes to reach
+            # one, and meanwhile this host may judge heartbeats by a wrong time.
+            if abs(note - wall_ms()) >= STEP_MIN_MS:
+                self._ask(next(other for other in present if other != node))
+            return
 
         own_ms = wall_ms() - boot_ms
         clocks = sorted((own_ms, *others_ms))

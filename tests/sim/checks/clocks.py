@@ -28,6 +28,8 @@ class ClockWorld(World):
         self.booted_s = dict.fromkeys(addresses, 0.0)
         self.clocks = {name: SteadyClock(partial(self.read, name)) for name in addresses}
         self._skews: dict[str, clock_skew.ClockSkew] = {}
+        self._asked: dict[str, list[int]] = {}
+        """For each host, the ids of the peers that it asks for the time without waiting for its turn."""
         self._current = next(iter(addresses))
         patch.setattr(clock_skew, "wall_ms", lambda: self.read(self._current).wall_ms)
         patch.setattr(clock_skew, "boottime_s", lambda: self.read(self._current).boottime_ms / 1000)
@@ -50,9 +52,12 @@ class ClockWorld(World):
         for name in names or self.machines:
             clock = self.clocks[name]
             clock.start(msgspec.convert(msgspec.to_builtins(clock.state), ClockState | None))
-            peers = partial(self._peers, name)
-            self._skews[name] = clock_skew.ClockSkew(peers, lambda text: None, clock.now_ms())
         super().start(*names)
+        for name in names or self.machines:
+            asked = self._asked[name] = self._peers(name)[:1]  # the member through which it joins
+            peers = partial(self._peers, name)
+            start_ms = self.clocks[name].now_ms()
+            self._skews[name] = clock_skew.ClockSkew(peers, asked.append, lambda text: None, start_ms)
 
     def _peers(self, name: str) -> list[int]:
         return [each.id for each in self.running() if each.name != name]
@@ -60,9 +65,12 @@ class ClockWorld(World):
     def tick(self) -> None:
         """Lets five seconds pass, in which each agent may ask a peer for the time, and updates its steady clock."""
         for machine in self.running():
-            peers = [each for each in self.running() if each is not machine]
+            peers = {each.id: each for each in self.running() if each is not machine}
+            asked = self._asked[machine.name]
             if peers and self.rng.random() < 1 / 3:
-                peer = self.rng.choice(peers)
+                asked.append(self.rng.choice(list(peers)))
+            while asked:
+                peer = peers[asked.pop()]
                 self.enter(peer.name)
                 note = self._skews[peer.name].sync_note()
                 self.enter(machine.name)

@@ -20,7 +20,8 @@ class Host:
         self.now_ms, self.ahead_ms = 1_800_000_000_000, 0
         self.others = set(others)
         self.texts: list[str] = []
-        self.skew = ClockSkew(lambda: self.others, self.texts.append)
+        self.asked: list[int] = []
+        self.skew = ClockSkew(lambda: self.others, self.asked.append, self.texts.append)
         monkeypatch.setattr(clock_skew, "wall_ms", lambda: self.now_ms + self.ahead_ms)
         monkeypatch.setattr(clock_skew, "boottime_s", lambda: self.now_ms / 1000 - 1_700_000_000)
 
@@ -53,6 +54,18 @@ def test_clock_that_differs_from_most_is_told(
         for node, ahead_ms in enumerate(others):
             host.ask(node, ahead_ms)
     assert host.texts == texts
+
+
+@pytest.mark.parametrize(("own", "asked"), [(0, []), (HOUR, [2]), (-HOUR, [2])])
+def test_first_answer_that_differs_asks_a_second_member_at_once(
+    own: int, asked: list[int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    host = Host(monkeypatch, 1, 2)
+    host.ahead_ms = own
+    host.ask(1)
+    assert host.asked == asked
+    host.ask(2)
+    assert host.asked == asked
 
 
 def test_corrected_clock_is_right_with_the_next_answer(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -92,6 +105,7 @@ def test_gone_member_does_not_count(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_of_two_hosts_the_one_that_is_behind_its_own_past_is_wrong(monkeypatch: pytest.MonkeyPatch) -> None:
     host = Host(monkeypatch, 2)
-    host.skew, host.ahead_ms = ClockSkew(lambda: host.others, host.texts.append, host.now_ms), -HOUR
+    host.skew = ClockSkew(lambda: host.others, host.asked.append, host.texts.append, host.now_ms)
+    host.ahead_ms = -HOUR
     host.ask(2)
     assert host.texts == [BEHIND] and host.skew.sync_note() is None
