@@ -68,7 +68,8 @@ def _open(name: str, flags: int, folder: int) -> int:
     fd = os.open(name, flags | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC, MODE, dir_fd=folder)
     try:
         info = os.fstat(fd)
-        if not stat.S_ISREG(info.st_mode) or info.st_nlink != 1:
+        # A file that was replaced or deleted after it was opened has no links.
+        if not stat.S_ISREG(info.st_mode) or info.st_nlink > 1:
             raise OSError(errno.ELOOP, "not a regular file, or it has several hard links", name)
         os.set_blocking(fd, True)
     except BaseException:

@@ -11,6 +11,7 @@ import pytest
 
 from agent.programs.supervisor.daemon_log import DaemonLog
 from agent.programs.supervisor.log_rotation import rotate
+from agent.programs.supervisor.safe_files import open_file
 from agent.system.files.small_files import write_file
 
 SECRET = b"root's own\n"
@@ -66,3 +67,20 @@ def test_file_written_whole_replaces_links(obstacle: tuple[CreateObstacle, Path,
     write_file(folder / "run.json", b"{}", durable=False)
     assert is_unchanged(other) and (folder / "run.json").read_bytes() == b"{}"
     assert (folder / "run.json").stat().st_mode & 0o777 == 0o600
+
+
+def test_file_replaced_while_it_is_opened_is_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    path = tmp_path / "snapshot"
+    path.write_bytes(b"old")
+    (tmp_path / "next").write_bytes(b"new")
+    real_fstat = os.fstat
+
+    def replace_and_fstat(fd: int) -> os.stat_result:
+        (tmp_path / "next").replace(path)
+        return real_fstat(fd)
+
+    with monkeypatch.context() as patches:
+        patches.setattr(os, "fstat", replace_and_fstat)
+        fd = open_file(path, os.O_RDONLY)
+    with os.fdopen(fd, "rb") as file:
+        assert file.read() == b"old"
