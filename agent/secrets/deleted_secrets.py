@@ -38,7 +38,11 @@ class DeletedSecrets:
 
     def add(self, value: bytes) -> None:
         """Saves the hashes of a secret that is about to be deleted, so that later processes can mask it too."""
-        self._traces = [*self._traces, *traces_of(value, os.urandom(SALT_BYTES))][-TRACES_MAX:]
+        # With the same salt, a value that is set again and again has the same traces, and displaces no others.
+        salt = self._traces[-1].salt if self._traces else os.urandom(SALT_BYTES)
+        new = traces_of(value, salt)
+        others = [trace for trace in self._traces if trace not in new]
+        self._traces = [*others, *new][-TRACES_MAX:]
         self._save()
 
     def _save(self) -> None:

@@ -40,6 +40,16 @@ def test_replaced_secret_is_masked_after_a_restart(tmp_path, restarts_between):
     assert b"word-17" not in (tmp_path / "deleted_secrets").read_bytes()
 
 
+def test_value_that_is_set_again_and_again_keeps_a_replaced_secret_masked(tmp_path):
+    store = restart(tmp_path)
+    set_secret(store, OLD)
+    certificate = "\n".join(f"line {number} of a certificate" for number in range(30))
+    for _ in range(10):
+        set_secret(store, certificate)
+    restart(tmp_path)
+    assert mask(Source.DAEMON_LOG, f"old news: {OLD}") == "old news: •••"
+
+
 @pytest.mark.parametrize("content", [b"", b"\xff", b"\x91\x94\xa0\x00\xc4\x00\xc4\x00"])
 def test_damaged_file_masks_nothing(tmp_path, content):
     (tmp_path / "deleted_secrets").write_bytes(content)
