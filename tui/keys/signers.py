@@ -107,10 +107,13 @@ async def sign_op(
 
     The operation's timestamp uses the node's clock, while its id uses the local clock. The timeout `limit` is paused
     during signing, which may wait for a touch of a hardware key. `id_bytes` replaces the random part of the id.
+    Raises Refused `in_update` if the node is updating.
     """
     on_stage("asking")
     requested_at = time.monotonic()
     challenge = await client.challenge(target)
+    if challenge.get("updating") and verb != "kill":  # The agent may exit before it responds.
+        raise Refused("in_update", "the node is updating; try again when it is back")
     half_round_trip_ms = round((time.monotonic() - requested_at) * 500)
     target_ms = challenge["wall_ms"] + half_round_trip_ms
     local_ms = wall_ms()

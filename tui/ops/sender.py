@@ -17,7 +17,7 @@ from typing import Protocol
 import msgspec
 
 from agent.protocol.api.nodes import ResolvedNode
-from agent.protocol.api.operations import Challenge, OpResponse
+from agent.protocol.api.operations import OpResponse
 from agent.protocol.lists.nodes import ListedNode
 from agent.protocol.ops.message import RETRY_CODES
 from agent.system.home import Home
@@ -106,18 +106,12 @@ class OpSender:
         While the target is updating, retries with a new signature until `timeout_s` has passed. Waiting for a touch of a
         hardware key doesn't time out.
         """
-
-        def fields_unless_updating(challenge: Challenge) -> Fields:
-            if challenge.get("updating") and verb != "kill":  # The agent may exit before it responds.
-                raise Refused("in_update", "the node is updating; try again when it is back")
-            return fields or {}
-
-        result = await self._send_with_retries(verb, target_id, fields_unless_updating, timeout_s, on_stage)
+        result = await self._send_with_retries(verb, target_id, fields or {}, timeout_s, on_stage)
         on_stage(str(result["result"]))
         return result
 
     async def _send_with_retries(
-        self, verb: str, target_id: str, fields: OpFields, timeout_s: float, on_stage: OnStage
+        self, verb: str, target_id: str, fields: Fields, timeout_s: float, on_stage: OnStage
     ) -> OpResult:
         """Repeats `attempt` while the target appears to be updating, and returns the last result."""
         started_at = time.monotonic()

@@ -60,7 +60,7 @@ class ChainMethods:
         if target is None:
             response = self._own_spec(link)
         else:
-            await self.forwarder.ensure_link(target)
+            await self.forwarder.link_to(target)
             forwarded = SpecRequest(target=id_text(target.id))
             response, _ = await self.forwarder.call(target, SPEC, forwarded, SPEC_TIMEOUT_S)
         content = response.get("content")

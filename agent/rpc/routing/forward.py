@@ -59,7 +59,7 @@ class Forwarder:
         while True:
             started_at = time.monotonic()
             try:
-                await self.ensure_link(target)
+                await self.link_to(target)
                 return await self.call(target, method, request, timeout_s)
             except (Unreachable, Refused) as error:
                 # A refusal is final, except for `in_update` after an attempt that may have reached the target.
@@ -89,23 +89,19 @@ class Forwarder:
         """Returns the node with the hex id `node_id`, or None if the id is None or this node's. See `resolve_target`."""
         return None if node_id is None else await self.resolve_target(link, node_id)
 
-    async def ensure_link(self, target: Member) -> None:
-        """Opens a link to the target if there is none.
+    async def link_to(self, target: Member) -> Link:
+        """Returns a link to another node, direct or through a relay.
 
         Raises Refused `in_update` if the target is restarting for an update, so that the caller can retry later.
         """
         try:
-            await self.router.link_to(target)
+            link, _ = await self.router.link_to(target)
         except Unreachable as error:
             if target.state is State.UPDATING:
                 raise Refused(
                     "in_update", f"{target.record.name} is updating; try again when it is back"
                 ) from error
             raise
-
-    async def link_to(self, target: Member) -> Link:
-        """Returns a link to another node, direct or through a relay."""
-        link, _ = await self.router.link_to(target)
         return link
 
     async def tunnel(

@@ -132,7 +132,7 @@ class OpMethods:
         target = await self.forwarder.resolve_target(link, request["target"])
         if target is None:
             return {"known": [self.authority.rights(key, link.addr[0], wall_ms()) for key in keys]}
-        await self.forwarder.ensure_link(target)
+        await self.forwarder.link_to(target)
         forwarded = KnownKeysRequest(target=id_text(target.id), keys=keys)
         response, _ = await self.forwarder.call(target, KNOWN_KEYS, forwarded, CHALLENGE_TIMEOUT_S)
         return response

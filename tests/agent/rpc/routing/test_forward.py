@@ -34,7 +34,8 @@ class Lossy:
     def __init__(self, *errors: QuarterdeckError, lives: bool = True) -> None:
         self.errors, self.lives = list(errors), lives
 
-    async def link_to(self, target: Any) -> None: ...
+    async def link_to(self, target: Any) -> tuple[None, str]:
+        return None, "direct"
 
     async def call(self, target: Any, *asked: Any) -> tuple[str, str]:
         if self.errors:
@@ -80,10 +81,10 @@ def test_updating_target_raises_in_update() -> None:
         return SimpleNamespace(state=state, record=SimpleNamespace(name="web"))
 
     with pytest.raises(Refused) as refused:
-        asyncio.run(passing().ensure_link(target(State.UPDATING)))
+        asyncio.run(passing().link_to(target(State.UPDATING)))
     assert refused.value.code == "in_update"
     with pytest.raises(Unreachable):
-        asyncio.run(passing().ensure_link(target(State.ALIVE)))
+        asyncio.run(passing().link_to(target(State.ALIVE)))
 
 
 def test_repeated_call_ends_when_target_is_silent() -> None:
