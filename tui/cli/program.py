@@ -95,7 +95,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "replay": (".monitor.replay:replay", "Replay recorded events (for developers)."),
     "restart": (".operate.service_ops:restart", "Restart a service, a container or a daemon."),
     "restart-daemons": (".operate.node_ops:restart_daemons", "Restart all daemons of nodes."),
-    "resume": (".operate.node_ops:resume", "End a drain or a cordon."),
+    "resume": (".operate.node_ops:resume", "End a drain."),
     "rotate-key": (".access.admission:rotate_key", "Replace the key of a running mesh."),
     "run": (".operate.run_program:run_", "Run a command on many hosts."),
     "service": (

@@ -109,7 +109,7 @@ ACTIONS: tuple[Action, ...] = (
     ),
     Action(
         "op_resume", ("r",), "resume",
-        "Resume the host: it takes work again after a drain or cordon",
+        "Resume the host: it takes work again after a drain",
         "Act", ROWS, verb="resume",
     ),
     Action(
