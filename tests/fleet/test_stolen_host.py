@@ -30,6 +30,7 @@ from tests.fleet.terminal import Terminal
 from tests.fleet.theft import accepted_logins, assert_locked_out, assert_new_secret_stays_with, mesh_keys
 from tests.waiting import wait_until
 from tui.client.dial.stored_access import stored_summary
+from tui.ops.mesh_keys import replace_possibly_stolen_key
 
 pytestmark = pytest.mark.fleet
 
@@ -106,6 +107,21 @@ def test_online_laptop_loses_its_node_and_its_operator_key(site: Site, flags: tu
 
     assert report["revoked"] == [fingerprint(laptop.key)]
     assert_locked_out([laptop], [web_1.own])
+
+
+def test_hosts_that_missed_a_rebuild_adopt_its_mesh_key_and_stay_alive(site: Site) -> None:
+    web_1, web_2, _ = site.deploy("web-1", "web-2", "web-3", flags=())
+    lock_out(site.desk, "forget", "web-3")
+    earlier_keys = mesh_keys(site.desk)
+
+    replace_possibly_stolen_key(site.desk.files, MESH)
+    new = site.enrol("new")
+    assert earlier_keys.isdisjoint(mesh_keys(new))
+    new.start_node(new.name, peers=[web_1.own])
+    site.desk.ok("nodes")
+    wait_until(lambda: mesh_keys(web_1) == mesh_keys(web_2) == mesh_keys(new), "all have the new key")
+    wait_for_members(web_1.own, web_2.own, new.own)
+    assert {event["node"] for host in (web_1, web_2) for event in host.own.of("node.evicted")} <= {"web-3"}
 
 
 def test_stolen_host_is_not_asked_for_the_other_hosts(site: Site) -> None:

@@ -25,6 +25,8 @@ def test_mesh_is_rebuilt_from_the_backup(operator: Operator) -> None:
     operator.output("qd contacts add phone json://127.0.0.1:9/ --no-test")
     operator.apply(SPEC)
     operator.output("qd checks add sshd tcp://127.0.0.1:22 --on node=web-1 --every 5s")
+    operator.output("ssh-keygen -q -t ed25519 -N '' -C lost -f lost")
+    operator.output("qd operators grant lost.pub --role admin && qd operators revoke lost --stolen --yes")
     spec = operator.output("qd apply --show")
     operator.output("cp -a .config/quarterdeck backup")
 
@@ -35,6 +37,8 @@ def test_mesh_is_rebuilt_from_the_backup(operator: Operator) -> None:
 
     operator.output("cp -a backup .config/quarterdeck")
     operator.output("qd deploy root@web-1 --mesh lab")
+    earlier_key = operator.output("cat backup/meshes/lab/mesh.key")
+    assert host.output("cat /var/lib/quarterdeck/config/meshes/lab/mesh.key") != earlier_key
     assert operator.ask("contacts") == []
     assert operator.ask("secrets") == []
     operator.output("echo 42 | qd secrets set pin")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -49,6 +50,24 @@ def test_revocation_whose_author_was_revoked_elsewhere_stays_and_can_be_repeated
     assert {host.machine.response_to(cat.key) for host in site.hosts} == {"revoked"}
 
 
+def test_deploy_fails_for_a_host_that_keeps_refusing_another_and_names_the_way_out(site: Site) -> None:
+    ann, bob, _ = site.laptops
+    web_1, _, web_3 = site.hosts
+    cut_off(site, bob, web_3.machine)
+    site.run(bob, "forget", "web-1", "--stolen", "--yes", web_3.machine.via)
+    admin_steps.revoke_key(site, ann, site.key_of(bob), web_1.machine.via).json()
+    accident_steps.heal(site)
+
+    refused = admin_steps.deploy(site, ann, web_3)
+    assert refused.status == 1 and "has locked out web-1" in refused.stdout + refused.stderr
+
+    web_3.machine.stop_node()
+    site.run(ann, "undeploy", "web-3", "--yes").json()
+    admin_steps.deploy(site, ann, web_3).json()
+    site.world.run_for(10)
+    assert web_1.machine.node_id in web_3.machine.live_nodes()
+
+
 def test_deploy_names_the_revocation_of_a_stolen_key_that_it_drops(site: Site) -> None:
     ann, bob, cat = site.laptops
     web_3 = site.hosts[2]
@@ -80,6 +99,23 @@ def test_records_that_qd_could_not_compare_reach_no_host_that_has_locked_their_s
     assert not web_4.is_running
 
 
+def test_colleague_who_met_the_thiefs_side_first_cannot_deploy_the_stolen_key_back(site: Site) -> None:
+    ann, bob, cat = site.laptops
+    web_1, _, web_3 = site.hosts
+    cut_off(site, bob, cat, web_3.machine)
+    site.run(ann, "operators", "revoke", "bob@laptop", "--stolen", "--yes").json()
+    site.run(bob, "operators", "revoke", site.key_of(ann).fingerprint, "--yes").json()
+    site.run(cat, "nodes").json()
+
+    cut_off(site, bob, web_3.machine)
+    for key in (bob, ann):
+        site.run(
+            cat, "operators", "revoke", site.key_of(key).fingerprint, "--stolen", "--yes", web_1.machine.via
+        )
+    admin_steps.deploy(site, cat, web_1)
+    assert web_1.machine.response_to(bob.key) == "revoked"
+
+
 def test_since_keeps_what_is_older_than_the_theft_and_nothing_backdated(site: Site) -> None:
     ann, bob, cat = site.laptops
     site.world.run_for(5)
@@ -94,6 +130,24 @@ def test_since_keeps_what_is_older_than_the_theft_and_nothing_backdated(site: Si
     check(site)
     rules.admin_is_in_control(site, bob)
     rules.admin_is_in_control(site, cat)
+
+
+def test_since_removes_what_the_thief_added_even_if_the_thiefs_host_is_the_connected_one(site: Site) -> None:
+    ann, bob, _ = site.laptops
+    site.world.run_for(5)
+    thief = site.new_machine("thief", site.copy_folder(ann.home.root))
+    theft = Theft(thief, site.key_of(ann), known_since_s=time.time())
+    site.thefts.append(theft)
+    thief_steps.backdate_grant(site)
+    thief_steps.backdate_admission(site)
+    check(site)
+
+    (mole,) = theft.moles
+    since = f"--since={math.ceil(time.time() - theft.known_since_s)}s"
+    admin_steps.revoke_key(site, bob, theft.key, "--stolen", since, mole.via).json()
+    assert mole.node_id not in site.hosts[0].machine.live_nodes()
+    (accomplice,) = theft.accomplices
+    assert site.hosts[0].machine.response_to(accomplice.identity) == "revoked"
 
 
 def test_since_that_would_keep_no_host_names_the_way_out(site: Site) -> None:
@@ -144,7 +198,8 @@ def test_rebuilt_mesh_refuses_the_saved_grant_of_a_revoked_colleague(site: Site)
     admin_steps.deploy(site, ann, rebuilt).json()
 
     async def offer_saved_records() -> None:
-        mesh_keys = KeyFile(bob.home.mesh_key_file(MESH), MESH).read(wall_ms()).ring.secrets()
+        # The rebuild has replaced bob's mesh key, so he is given the new one.
+        mesh_keys = KeyFile(ann.home.mesh_key_file(MESH), MESH).read(wall_ms()).ring.secrets()
         link = await dial_with_mesh_keys(rebuilt.machine.addr, MESH, mesh_keys, 3)
         await link.call(ACCESS, AccessRequest([], to_wire_records(bob.stored_access().records)))
 

@@ -37,6 +37,7 @@ from tui.deploy.mesh.host_admission import (
     choose_secrets,
     host_access,
     may_change_sides,
+    removed_only_on,
     standing_of,
     unshared_removals,
     without_stale_grants,
@@ -54,7 +55,12 @@ from tui.ops.admit_nodes import (
     right_of_name,
     verified_access,
 )
-from tui.ops.mesh_keys import fetch_join_bundle, local_join_bundle, update_own_keys
+from tui.ops.mesh_keys import (
+    fetch_join_bundle,
+    local_join_bundle,
+    replace_possibly_stolen_key,
+    update_own_keys,
+)
 from tui.ops.scope import print_notice
 
 logger = logging.getLogger(__name__)
@@ -154,7 +160,7 @@ class Admissions:
         return [plan for plan in completed if not plan.host.task.status]
 
     async def _standing(self, host: InspectedHost, *, is_starting: bool = False) -> Standing:
-        """Returns a host's membership status. Raises HostError if deploying would undo revocations that the host stores."""
+        """Returns a host's membership status. Raises HostError if a deployment can't settle its revocations or removals."""
         unshared = "; ".join(dict.fromkeys(unshared_removals(host, self._access)))
         if unshared:
             if not may_change_sides(host, self._access, await self._own_keys(), wall_ms()):
@@ -162,6 +168,7 @@ class Admissions:
                     f"disagrees with this machine about the mesh's admins: there, {unshared}; only the admin who "
                     "revoked that signer can deploy it"
                 )
+            await self._require_no_split(host)
             host.task.report(
                 f"your side refuses what this host has stored: {unshared}; repeat what was no theft"
             )
@@ -169,6 +176,18 @@ class Admissions:
         is_expected = self._inherited is not None and host.installed["row"] is not None and not is_starting
         is_seen = not is_expected or bool(row and row.is_up)
         return standing_of(host, self._access, self._inherited, is_seen=is_seen)
+
+    async def _require_no_split(self, host: InspectedHost) -> None:
+        """Raises HostError if the host would keep refusing running hosts of the mesh."""
+        removed = removed_only_on(host, self._access)
+        rows = await self.membership.rows()
+        names = sorted(row.name for row in rows if row.id in removed and row.is_host and row.is_up)
+        if names:
+            raise HostError(
+                f"has locked out {some_names(names)}, by a key that your side has revoked; if that was right, repeat it "
+                f"with `qd forget {names[0]} --stolen`; otherwise stop this host's agent, run "
+                f"`qd undeploy {host.task.to}`, and deploy it again"
+            )
 
     def _decided_right(self, plan: PlannedHost) -> bool | None:
         access = self._access.merged(host_access(plan.host, self._mesh).records).access
@@ -385,7 +404,10 @@ class Admissions:
             with log_and_ignore(logger, "updating the local mesh keys", QuarterdeckError):
                 update_own_keys(scope.home, self._mesh, bundle)
         elif self._mesh in scope.home.meshes():
-            if membership.failure is not None and await membership.find() is None:
+            has_host = await membership.find() is not None
+            if not has_host:
+                replace_possibly_stolen_key(scope.home, self._mesh)
+            if not has_host and membership.failure is not None:
                 membership.is_apart = True
                 print_notice(
                     f"no host of {self._mesh} responds; new hosts get the keys on this machine, and find the others later"

@@ -23,7 +23,7 @@ from agent.protocol.ops.operator_lines import portable_line
 from agent.system.home import Home, make_identity, read_identity
 from agent.system.home.own_keys import key_fingerprint, public_file
 from discovery.error_log import log_and_ignore
-from discovery.errors import Refused, Unreachable
+from discovery.errors import QuarterdeckError, Refused, Unreachable
 from discovery.rpc import Empty
 from discovery.sshkey import blob_of
 from tui.client.all_nodes import list_all_nodes
@@ -158,9 +158,9 @@ class LockOutSession:
         client = await self.client()
         sync = self._sync(client)
         await sync.update()
-        nodes, listing = await asyncio.gather(
-            list_all_nodes(client, client.mesh), client.fetch(OPERATORS, Query(mesh=client.mesh, all=True))
-        )
+        # The operators come first: an agent that has just started lists them only once it knows which hosts are away.
+        listing = await client.fetch(OPERATORS, Query(mesh=client.mesh, all=True))
+        nodes = await list_all_nodes(client, client.mesh)
         more = listing.more
         state = sync.access.state
         claimed_keys = more.get("own_keys", {})
@@ -173,8 +173,28 @@ class LockOutSession:
             first_keys=more.get("first_keys", claimed_keys),
             forgotten={**more.get("forgotten", {}), **state.removed_names},
             stolen=state.stolen if has_access_set(client) else more.get("stolen", ()),
-            stored_ms=(await fetch_access(client)).stored_times() if has_access_set(client) else {},
         )
+
+    async def stored_times(self, since_ms: int) -> dict[str, int]:
+        """Returns when the mesh received each grant and admission, by fingerprint or node id.
+
+        The connected host may be the thief's, so the latest time counts among the connected host's and this machine's.
+        A second host's times count too, if they show that the connected host was admitted after `since_ms`.
+        """
+        client = await self.client()
+        if not has_access_set(client):
+            return {}
+        sync = self._sync(client)
+        sources = [(await fetch_access(client)).stored_times(), sync.access.stored_times()]
+        with log_and_ignore(logger, "asking a second host", QuarterdeckError):
+            _, other = await sync.log_in_to_one_of(sync.known_hosts())
+            if isinstance(other, Client):
+                async with other:
+                    seen = (await fetch_access(other)).stored_times()
+                if seen.get(client.id, 0) >= since_ms:
+                    sources.append(seen)
+        subjects = {subject for times in sources for subject in times}
+        return {subject: max(times.get(subject, 0) for times in sources) for subject in subjects}
 
     async def responding(self, nodes: Collection[str]) -> set[str]:
         """Returns the ids in `nodes` whose hosts this machine can log in to, even if the agent can't reach them."""
@@ -263,6 +283,20 @@ class LockOutSession:
             # A lost connection hides the result. The next list shows whether the key was revoked.
             failures += 1
             if result["result"] == "refused" or failures == ATTEMPTS:
+                require_done(result, f"revoking {key.comment or key.fingerprint}")
+
+    async def repeat_refused_revocations(self, theft: Theft) -> None:
+        """Revokes the stolen keys again whose revocation this machine has refused, because it met the thief's side first.
+
+        A deploy from this machine would otherwise give them their roles back.
+        """
+        client = await self.client()
+        if not has_access_set(client):
+            return
+        keys = (await client.fetch(OPERATORS, Query(mesh=client.mesh))).rows
+        for key in thiefs_keys(theft, keys, await self.signer_keys()):
+            if key.fingerprint in self._sync(client).access.state.roster:
+                result = await self._send("revoke_operator", revocation_fields(key))
                 require_done(result, f"revoking {key.comment or key.fingerprint}")
 
     async def void_unseen_records(self, theft: Theft) -> None:

@@ -7,10 +7,18 @@ from typing import TYPE_CHECKING, TypedDict
 
 import msgspec
 
+from agent.mesh.admission.access_file import AccessFile
 from agent.mesh.admission.bootstrap import make_join_bundle, replace_client_key_if_behind
 from agent.mesh.admission.genesis_file import trusted_first_keys
 from agent.mesh.admission.invitation_token import FIRST_KEYS_MAX, SECRET_BYTES, Token, encode_token, pack_host
-from agent.mesh.admission.keyring import KeyFile, pack_ring, unpack_ring
+from agent.mesh.admission.keyring import (
+    KeyFile,
+    StoredRing,
+    pack_ring,
+    start_urgent_rotation,
+    switch_ring,
+    unpack_ring,
+)
 from agent.protocol.api.admission import GENERATIONS_PER_ROTATION, INVITER, JOIN_KEYS, JoinBundle
 from agent.protocol.ops.access_args import REVOKED_MAX
 from agent.system.home import Home, read_identity
@@ -19,6 +27,7 @@ from discovery.errors import QuarterdeckError, RemoteError
 from discovery.identity import Identity, verify
 from discovery.member import addr_text
 from discovery.rpc import Empty
+from discovery.seal import KEY_BYTES
 from tui.ops.scope import Scope, print_notice
 
 if TYPE_CHECKING:
@@ -107,6 +116,21 @@ def local_join_bundle(home: Home, mesh: str) -> JoinBundle:
     """Builds a join bundle from the locally stored mesh keys, for deploying the first hosts of a mesh."""
     keyring = KeyFile(home.mesh_key_file(mesh), mesh).read(wall_ms())
     return make_join_bundle(home, mesh, pack_ring(keyring, _identity(home, mesh).sign, wall_ms()), [])
+
+
+def replace_possibly_stolen_key(home: Home, mesh: str) -> None:
+    """Rotates the locally stored mesh key if a thief may have it. Call this only if no host can supply the current key.
+
+    Every command fetches the records of a lock-out, but not the key that it has put in place. Hosts that still exist
+    adopt the new key, unless theirs is newer, once a command has brought them the admission of a new host.
+    """
+    state = AccessFile(home, mesh).read().state
+    if not state.cuts and not state.stolen:
+        return
+    key_file = KeyFile(home.mesh_key_file(mesh), mesh)
+    rotated = switch_ring(start_urgent_rotation(key_file.read(wall_ms()).ring, os.urandom(KEY_BYTES)))
+    replace_client_key_if_behind(home, mesh, rotated.generation)
+    key_file.advance(StoredRing(msgspec.structs.replace(rotated, old=()), {}), wall_ms())
 
 
 def update_own_keys(home: Home, mesh: str, bundle: JoinBundle, *, after_own_rotation: bool = False) -> None:

@@ -239,7 +239,7 @@ class AccessSync:
         members = self.swim.present.values()
         results = await asyncio.gather(*(self._confirm(member, request.ids) for member in members))
         lagging = list(filter(None, results))
-        for entry in inventory.away():
+        for entry in (*inventory.away(), *inventory.not_yet_seen()):
             if self.own.is_member(entry.id):
                 lagging.append(LaggingHost(id_text(entry.id), entry.record.name, False, "is away"))
         stored = self.own.stored

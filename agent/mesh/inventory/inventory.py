@@ -352,6 +352,11 @@ class Inventory:
             ]
         return self._away
 
+    async def wait_until_complete(self) -> None:
+        """Returns once each known node is running or among those `away`, which can take SETTLE_S after the start."""
+        if self.not_yet_seen():
+            await asyncio.sleep(self._settled_at - time.monotonic())
+
     def not_yet_seen(self) -> list[Entry]:
         """Returns the nodes that were running when last recorded, but aren't current members of the mesh.
 

@@ -55,6 +55,8 @@ class OperatorMethods:
         if not query.all:
             return mesh_keys
         reports = await self.lists.ask(OPERATORS, query)
+        # A lock-out lists the nodes next, and would let a host stay that is missing from that list.
+        await self.inventory.wait_until_complete()
         mesh_lines = {decode_row(ListedOperator, row).line for row in mesh_keys.rows}
         # A host lists an operator that this node doesn't know if its admin chain or its genesis differs.
         host_rows = []

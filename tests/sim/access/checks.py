@@ -101,11 +101,14 @@ class Checks:
 
     def _check_thieves_lack_mesh_key(self, mesh: Mesh) -> None:
         """The mesh key grants nothing, but its holder can read and disturb gossip."""
-        host = self._model.connected_hosts(mesh)[0]
-        valid = set(self._world.running[host].components.network.keys.secrets())
         for node in self._model.nodes:
             if node.mesh is mesh and node.is_locked_out and node.machine.is_stolen:
-                assert valid.isdisjoint(self._stored_mesh_keys(node)), f"{node} has a valid mesh key"
+                assert not self.has_valid_mesh_key(node), f"{node} has a valid mesh key"
+
+    def has_valid_mesh_key(self, node: Node) -> bool:
+        host = self._model.connected_hosts(node.mesh)[0]
+        valid = self._world.running[host].components.network.keys.secrets()
+        return not set(valid).isdisjoint(self._stored_mesh_keys(node))
 
     def _stored_mesh_keys(self, node: Node) -> list[bytes]:
         file = KeyFile(self._world.home(node.machine).mesh_key_file(node.mesh.name), node.mesh.name)

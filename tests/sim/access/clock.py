@@ -13,6 +13,7 @@ import pytest
 
 from agent.chain.replication import feed_writer
 from agent.chain.replication.group_commit import Job
+from agent.system.files import path_calls
 from discovery.identity import Identity
 from tests.virtual_clock import TURN_S, InlineLoop, VirtualClock
 
@@ -99,10 +100,22 @@ class ImmediateCommit:
         self._end()
 
 
+class _InlineWorker:
+    """Replaces a thread of `call_on_path`, whose timeout could pass in virtual time before a real thread runs."""
+
+    def __init__(self) -> None:
+        self.jobs = self
+
+    def put(self, job: Callable[[], None]) -> None:
+        job()
+
+
 def run_everything_on(patch: pytest.MonkeyPatch, loop: SimulatedLoop) -> None:
-    """Makes `asyncio.run` and the stores use the loop."""
+    """Makes `asyncio.run`, the stores and the calls on paths use the loop."""
     patch.setattr(asyncio, "run", loop.run_until_complete)
     patch.setattr(feed_writer, "GroupCommit", ImmediateCommit)
+    patch.setattr(path_calls, "_take_worker", _InlineWorker)
+    patch.setattr(path_calls, "_release_worker", lambda worker: None)
 
 
 def seed_randomness(patch: pytest.MonkeyPatch, seed: int) -> None:

@@ -19,7 +19,8 @@ from discovery import versions
 from tests.sim.access.model import ADMIN, Grant, Invitation, Machine, Mesh, Node, Operator, Roster
 from tests.sim.access.scene import RELOAD_S, Scene
 from tests.stored import deployed
-from tui.ops.mesh_keys import local_join_bundle
+from tui.keys.known_agents import KnownAgents
+from tui.ops.mesh_keys import local_join_bundle, replace_possibly_stolen_key
 
 MESHES_MAX = 2
 CONNECTED_MAX = 4
@@ -190,8 +191,13 @@ def readmit(scene: Scene) -> None:
     )
     scene.log.append(f"{admin} invites {node} again, through {via}")
     scene.stop(node)
+    old_id = scene.world.stored_id(node)
+    for machine in scene.model.trusted_machines():
+        KnownAgents(scene.world.home(machine)).drop_nodes({old_id})  # as "host key changed" advises
     _invite_and_join(scene, admin, via, node.machine)
     node.is_locked_out = False
+    # The node gets a new key, and the invitations that it has issued name the old one.
+    scene.model.invitations = [each for each in scene.model.invitations if each.node is not node]
     scene.start(node)
 
 
@@ -275,6 +281,7 @@ def _choose_newcomer(scene: Scene, mesh: Mesh, *, is_laptop: bool) -> Machine:
 def _deploy_first_host(scene: Scene, admin: Operator, mesh: Mesh) -> None:
     host = _choose_newcomer(scene, mesh, is_laptop=False)
     scene.log[-1] += f", and deploys {host.name}"
+    replace_possibly_stolen_key(scene.world.home(admin.machine), mesh.name)
     bundle = local_join_bundle(scene.world.home(admin.machine), mesh.name)
     join_mesh(scene.world.home(host), mesh.name, bundle, [])
     scene.add_mesh(host, mesh)
@@ -338,5 +345,14 @@ def open_console(scene: Scene) -> None:
     node = earlier[0] if earlier else Node(laptop, mesh, is_console=True)
     scene.require(not node.is_running and not node.is_locked_out)
     scene.update_records(admin, mesh)
+    scene.require(not _has_removed_node(scene, node))
     scene.log.append(f"{laptop.name} opens a console of {mesh.name}")
-    scene.start(node)
+    scene.start_self_admitted(node, admin)
+
+
+def _has_removed_node(scene: Scene, console: Node) -> bool:
+    """Returns True if the console would reuse the key of a removed node that a release has left on the laptop."""
+    home = scene.world.home(console.machine)
+    if not home.node_dir(console.mesh.name, console.machine.name).exists():
+        return False
+    return scene.world.stored_id(console) in AccessFile(home, console.mesh.name).read().state.removed

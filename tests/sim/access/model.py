@@ -87,6 +87,7 @@ class Machine:
     lines: dict[str, Grant]
     """The lines of `authorized_operators`: the own key, and what a person added."""
     meshes: list[Mesh] = field(default_factory=list)
+    former_keys: set[str] = field(default_factory=set)
     is_stolen: bool = False
 
 
@@ -164,8 +165,8 @@ class Model:
 
     def invitation_works(self, invitation: Invitation) -> bool:
         is_open = not invitation.is_used and self.now_h < invitation.expires_h
-        has_author = self.operator_roles(invitation.node, invitation.author, from_office=True) == {"admin"}
-        return is_open and has_author
+        grant = invitation.node.mesh.roster.operators.get(invitation.author)
+        return is_open and grant is not None and grant.role_at(self.now_h, from_office=True) == "admin"
 
     # --- queries
 

@@ -79,6 +79,7 @@ class Scene:
         machine = Machine(
             name, original.is_laptop, original.own_key, dict(original.lines), list(original.meshes)
         )
+        machine.former_keys = set(original.former_keys)
         self.model.machines.append(machine)
         self.world.copy_home(original, machine)
         return machine
@@ -87,6 +88,7 @@ class Scene:
         """Records that a machine has a new operator key."""
         if machine.own_key in machine.lines:
             machine.lines[own_key] = machine.lines.pop(machine.own_key)
+        machine.former_keys.add(machine.own_key)
         machine.own_key = own_key
         self.world.read_keys_of(machine)
 
@@ -102,6 +104,13 @@ class Scene:
         node.is_running = True
         node.needs_upgrade = False
         self.world.start(node)
+
+    def start_self_admitted(self, node: Node, admin: Operator) -> None:
+        """Starts a node that admits itself. Without a valid mesh key, it needs a command to deliver that record."""
+        is_apart = not self.checks.has_valid_mesh_key(node)
+        self.start(node)
+        if is_apart:
+            self.update_records(admin, node.mesh)
 
     def stop(self, node: Node) -> None:
         if node.is_running:

@@ -17,7 +17,12 @@ def steal_host(scene: Scene) -> None:
     # A clone may store the same key. It is then left out too.
     copies = [other for other in model.machines if other.own_key == machine.own_key]
     via = scene.choose(host for host in hosts if host.machine not in copies)
-    admin = scene.choose(admin for admin in model.permanent_admins(mesh) if admin.machine not in copies)
+    # A clone that once had the key counts as stolen too. Only a run file, which these nodes lack, would keep its node in.
+    admin = scene.choose(
+        admin
+        for admin in model.permanent_admins(mesh)
+        if admin.machine not in copies and machine.own_key not in admin.machine.former_keys
+    )
     scene.require(all(len(other.meshes) == 1 for other in copies))
     is_online = scene.chance(0.7)
     scene.log.append(f"{node} is stolen, and is {'online' if is_online else 'offline'}; {admin} locks it out")
@@ -52,7 +57,7 @@ def steal_laptop(scene: Scene) -> None:
         f"{laptop.name} is copied to {thief.name}, which starts {order} {admin} locks it out of {mesh.name}"
     )
     if is_thief_first:
-        scene.start(thief_node)
+        scene.start_self_admitted(thief_node, Operator(thief, key))
         scene.settle()
 
     if admin.machine is laptop:
@@ -111,7 +116,7 @@ def _record_lock_out(scene: Scene, mesh: Mesh, admin: Operator, key: str, stolen
             is_left_out = scene.world.stored_id(node) in removed
             if not node.is_console and node.is_running:
                 assert not is_left_out, f"{node} responds, but was removed"
-            elif not node.is_console and was_admin:
+            elif not node.is_console and was_admin and node.machine is not admin.machine:
                 assert is_left_out, f"{node} stays a member, although the thief may have had root there"
             node.is_locked_out = is_left_out
     model.replace_mesh_key(mesh)

@@ -12,6 +12,7 @@ from agent.chain.admin.genesis import initial_state
 from agent.mesh.admission.access_file import parse_access
 from agent.mesh.admission.access_handover import (
     changes_sides,
+    handed_over,
     is_other_side,
     refused_removals,
     stolen_keys,
@@ -90,6 +91,14 @@ def unshared_removals(host: InspectedHost, access: AccessSet) -> list[str]:
             action = f"revoked {name_of(args.fingerprint)}" if isinstance(args, Revoke) else "removed nodes"
             descriptions.append(f"{name_of(entry.keys[0])} {action}")
     return descriptions
+
+
+def removed_only_on(host: InspectedHost, access: AccessSet) -> set[str]:
+    """Returns the ids of the other nodes that a host still refuses after a deployment, although `access` keeps them."""
+    own = host_access(host, access.mesh)
+    node = host.key_id or ""
+    shared = access.merged(own.records).access.state.removed
+    return handed_over(own, access, [node]).state.removed.keys() - {node, *shared}
 
 
 def may_change_sides(host: InspectedHost, access: AccessSet, signers: Collection[str], now_ms: int) -> bool:

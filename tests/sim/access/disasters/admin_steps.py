@@ -198,7 +198,10 @@ def _lock_out(site: Site, admin: Machine, theft: Theft, *options: str) -> Comman
         is_name_taken = str(theft.host) in map(str, others)
         name = theft.node_id if is_name_taken else str(theft.host)
         result = site.run(admin, "forget", name, "--stolen", "--yes", *options)
-    if "omit --since" in result.stderr:
+    if theft.known_since_s is None:
+        for mole in theft.moles:  # The plan has listed them among the hosts that stay.
+            site.run(admin, "forget", mole.node_id, "--stolen", "--yes", *options)
+    elif "omit --since" in result.stderr:
         theft.known_since_s = None
     theft.is_locked_out = result.status == 0
     theft.lock_out_ids = frozenset(admin.stored_access().removal_ids)
@@ -209,9 +212,13 @@ def recover_without_backup(site: Site) -> None:
     """Replaces a lost laptop, and revokes its key."""
     lost = site.choose(site.laptops)
     site.require(all(host.is_running for host in site.hosts))
+    # A host that lacks the key of an earlier recovery is deployed first, as every revocation advises.
+    site.require(len({host.machine.stored_access().genesis for host in site.hosts}) == 1)
     key = site.key_of(lost)
     admin = add_admin_as_root(site)
     site.laptops.remove(lost)
+    if not site.is_calm():
+        site.excuse_hosts()  # the host may not have all records that the lost key has signed
     revoke_key(site, admin, key, site.choose(site.hosts).machine.via)
 
 
@@ -243,6 +250,7 @@ def recover(site: Site) -> None:
     for _ in range(RECOVERY_ROUNDS):
         locked_out = [_lock_out_anywhere(site, admin, theft) for theft in site.thefts]
         _repeat_revocations(site, admin)
+        _repeat_removals(site, admin)
         deployed = [_deploy_or_replace(site, admin, host) for host in site.hosts]
         if all((*locked_out, *deployed)):
             break
@@ -264,11 +272,22 @@ def _repeat_revocations(site: Site, admin: Machine) -> None:
                 site.run(admin, "operators", "revoke", key.fingerprint, "--yes", host.machine.via)
 
 
+def _repeat_removals(site: Site, admin: Machine) -> None:
+    """Does the same for the removals of nodes."""
+    for node in sorted({node for host in site.hosts for node in host.disk.removed}):
+        for host in site.obeying(admin):
+            if node not in host.machine.stored_removals():
+                site.run(admin, "forget", node, "--stolen", "--yes", host.machine.via)
+
+
 def _deploy_or_replace(site: Site, admin: Machine, host: Host) -> bool:
     result = deploy(site, admin, host)
     if "only the admin who revoked" in result.stdout:
         return any(deploy(site, other, host).status == 0 for other in site.admins() if other is not admin)
-    if result.status and "qd undeploy" in result.stdout + result.stderr:
+    output = result.stdout + result.stderr
+    if result.status and "qd undeploy" in output:
+        if "stop this host's agent" in output:
+            host.machine.stop_node()
         site.run(admin, "undeploy", str(host), "--yes")
         host.disk = Disk()
         result = deploy(site, admin, host)

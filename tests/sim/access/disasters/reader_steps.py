@@ -36,7 +36,9 @@ def read_with_key(site: Site) -> None:
     roles.add(target.machine.response_to(reader.key))
     if has_read:
         assert not roles.isdisjoint(("operate", "admin")), f"{reader} reads {target} without a role"
-    elif site.is_calm() and not site.thefts and roles == {"admin"}:
+    elif (
+        site.is_calm() and not site.thefts and roles == {"admin"} and "host key changed" not in site.story[-1]
+    ):
         assert target.machine.node_id not in node.live_nodes(), f"{reader} can't read {target}"
 
 

@@ -32,23 +32,24 @@ def removals_are_kept(site: Site) -> None:
         assert disk.removed <= removed, f"{host} has dropped a removal"
         disk.removed = frozenset(removed)
         if any(machine.node and machine.node_id in removed for machine in site.machines):
-            assert removed.isdisjoint(host.machine.live_nodes()), f"{host} lists a removed node"
+            peers = host.machine.live_nodes() - {host.machine.node_id}
+            assert removed.isdisjoint(peers), f"{host} lists a removed node"
 
 
 @contextlib.contextmanager
 def start_follows_current_hosts(site: Site, host: Host) -> Iterator[None]:
     """A host that starts in the block obeys no key that a reachable peer has revoked, and takes none of its removals."""
     own = host.machine.stored_access()
+    stored = [(peer, peer.machine.stored_access()) for peer in site.reached_by(host.machine)]
+    yield  # A restored host may start with an earlier node id.
     expected = []
-    for peer in site.reached_by(host.machine):
-        peers = peer.machine.stored_access()
+    for peer, peers in stored:
         if peer.machine.node_id in own.state.members and host.machine.node_id in peers.state.members:
             # The host can't accept every revocation: it may lack a first operator, or be on the other side already.
             caught_up = own.merged(peers.records).access
             expected += [
                 (key, caught_up) for key in peer.disk.revoked if key.fingerprint in caught_up.state.cuts
             ]
-    yield
     for pause_s in (0, POLL_S) if expected else ():
         site.world.run_for(pause_s)
         access = host.machine.stored_access()

@@ -217,6 +217,8 @@ async def _lock_out(
     )
     offline = {node.id for node in view.members if not node.is_up and node.id not in theft.hosts}
     view = replace(view, responding=await session.responding(offline))
+    if theft.since_ms is not None:
+        view = replace(view, stored_ms=await session.stored_times(theft.since_ms))
     theft = keeping_earlier_keys(theft, view)
     plan = plan_theft(theft, view, machine, wall_ms())
     if not plan.hosts:
@@ -295,6 +297,7 @@ async def _run_steps(
         _print_progress(scope, f"revoked {key_label(planned)}")
 
     await session.revoke(theft, on_revoked)
+    await session.repeat_refused_revocations(theft)
     await session.void_unseen_records(theft)
     removed = await _remove_nodes(session, theft, plan, report)
     own_nodes = local_nodes(scope.home, report["mesh"])
