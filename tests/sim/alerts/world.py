@@ -481,14 +481,12 @@ class Agent:
             self.commit(delivery.failed(message, failure, self.now))
         else:
             world.requests.append((world.now_s, name, self, None))
+            is_digest = len(message.notices) > 1 or message.is_summary
+            is_read_by_person = is_digest or not message.receiver.is_for_programs
             for alert, word, *_ in (*message.notices, *message.superseded):
                 world.arrivals.append(Arrival(world.now_s, name, alert, word, self))
-                if (
-                    (len(message.notices) > 1 or message.is_summary)
-                    and word == "firing"
-                    and not alert.is_firing
-                    and not alert.is_event
-                ):
+                # The text of a late notification also says that the alert has resolved.
+                if is_read_by_person and word == "firing" and not alert.is_firing and not alert.is_event:
                     world.arrivals.append(Arrival(world.now_s, name, alert, "over", self))
             world.later(world.rng.uniform(0.01, 0.5), lambda: self._accepted(delivery, message))
             return

@@ -346,7 +346,7 @@ class Manual:
         found: dict[str, list[Table]] = {}
         for route in routes:
             for to in route["to"]:
-                if ("://" in to or to in scene.contacts) and self._matches(route, incident):
+                if self._exists(to) and self._matches(route, incident):
                     found.setdefault(to, []).append(route)
         if is_builtin or self._has_no_receiver(rule):
             takers = [name for name, takes_builtin in scene.contacts.items() if takes_builtin]
@@ -355,9 +355,14 @@ class Manual:
             found |= {name: [AT_ONCE] for name in (takers if reaches_nobody else unrouted)}
         return found | {to: [AT_ONCE, *found.get(to, ())] for to in own}
 
+    def _exists(self, contact: str) -> bool:
+        return "://" in contact or contact in self.scene.contacts
+
     def _has_no_receiver(self, rule: Table) -> bool:
-        routes = self.scene.spec.get("route", ())
-        is_routed = any(rule["name"] in route.get("alerts", ()) for route in routes)
+        routes = [
+            route for route in self.scene.spec.get("route", ()) if rule["name"] in route.get("alerts", ())
+        ]
+        is_routed = bool(routes) and all(any(map(self._exists, route["to"])) for route in routes)
         return not is_routed and "to" not in rule and "run" not in rule
 
     def _matches(self, route: Table, incident: Incident) -> bool:
@@ -475,9 +480,8 @@ class Manual:
                 incident.is_dropped = True  # Later routes and contacts don't get an event that was sent.
 
     def _works(self, contact: str) -> bool:
-        scene = self.scene
-        exists = contact == "run" or "://" in contact or contact in scene.contacts
-        return exists and scene.failing_until.get(contact, 0) <= scene.tick
+        exists = contact == "run" or self._exists(contact)
+        return exists and self.scene.failing_until.get(contact, 0) <= self.scene.tick
 
     def _missing_page(self, incident: Incident, contact: str) -> str:
         if incident.is_muted or (incident.was_hidden and not self._is_check_of_dead_host(incident)):

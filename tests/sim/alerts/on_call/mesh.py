@@ -306,6 +306,7 @@ def _check_rows(world: OnCallWorld, check: Subject) -> list[dict[str, Any]]:
     site_age_ms = world.age_ms((check, "site"), scene.is_down(check))  # also while the check is disabled
     entry = check_entry(world.spec_on_hosts, check.host)
     if entry is None:
+        world.age_ms(check, "removed")
         return []
     state = "disabled" if entry.get("enabled") is False else scene.state_of(check)
     row = {"name": CHECK_NAMES[check.host], "mesh": "alpha", "kind": "http", "target": entry["url"]}
