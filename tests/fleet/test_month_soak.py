@@ -21,13 +21,25 @@ import pytest
 from tests.fleet.month import readings
 from tests.fleet.month.clock import DAY_S
 from tests.fleet.month.days import HOSTS, STEADY, Month
-from tests.fleet.month.readings import DESCRIPTORS, FILES, LIST, MEMORY, OWN_MEMORY, RECORDS, THREADS, Reading
+from tests.fleet.month.readings import (
+    ALLOCATED,
+    DESCRIPTORS,
+    FILES,
+    LIST,
+    MEMORY,
+    OWN_MEMORY,
+    RECORDS,
+    THREADS,
+    Reading,
+)
 
 DAYS = int(os.environ.get("MONTH_DAYS", "30"))
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(1800 + 180 * DAYS)]
 GROWTH = {
-    MEMORY: (1.0, 1.5),
-    OWN_MEMORY: (1.0, 1),
+    ALLOCATED: (1.0, 0.5),
+    # Resident memory also has the allocators' gaps, which grow with each new peak, and so with the machine's load.
+    MEMORY: (1.0, 2.5),
+    OWN_MEMORY: (1.0, 2),
     DESCRIPTORS: (1.0, 3),
     THREADS: (1.0, 1),
     RECORDS: (1.03, 0),

@@ -14,6 +14,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from agent.chain.admin.admin_rules import JOBS_MAX
 from agent.chain.replication.store_upkeep import RETENTION
 from agent.chain.verify import NODE_CHAIN
 from agent.patches.package_state import REFRESH_FILE
@@ -98,6 +99,8 @@ class Month:
         self._apply_spec()
         self.pass_time(AGE_DAYS * DAY_S)
         self._copy_all_journals()
+        for _ in range(JOBS_MAX):  # a list of jobs that is still filling would look like a leak
+            self._run_job("true")
 
     def _copy_all_journals(self) -> None:
         """Gives each host a full copy of every other host's journal.
@@ -236,9 +239,7 @@ class Month:
         self._qd("cordon", "b", "--yes")
         self._qd("uncordon", "b", "--yes")
         self._qd("run", *HOSTS, "--yes", "--", "sh", "-c", "seq 5000; exit 3", status=1)
-        for _ in range(2):  # enough to fill the list of jobs by the middle of the month
-            self._qd("run", "--rolling", "--settle", "0", "--yes", "--batch", "100%", *HOSTS, "--", "true")
-            self.counts["rolling jobs"] += 1
+        self._run_job("true")
         self._qd("copy", str(self.folder / "spec.toml"), f"a:{self.folder}/copy.toml", "--yes")
         self._qd("secrets", "set", "token")
         self._qd("append", "notes", "-")
@@ -250,8 +251,10 @@ class Month:
         self._apt.offer(20, self.day)
         changed.touch()
         self._wait("patches", "upgrades are pending", lambda rows: {row["pending"] for row in rows} == {20})
-        upgrade = ("--", "sh", "-c", f"seq 500; : > {self._apt.pending}; touch {changed}")
-        self._qd("run", "--rolling", "--settle", "0", "--yes", "--batch", "100%", *HOSTS, *upgrade)
+        self._run_job("sh", "-c", f"seq 500; : > {self._apt.pending}; touch {changed}")
+
+    def _run_job(self, *command: str) -> None:
+        self._qd("run", "--rolling", "--settle", "0", "--yes", "--batch", "100%", *HOSTS, "--", *command)
         self.counts["rolling jobs"] += 1
 
     def _reboot(self) -> None:

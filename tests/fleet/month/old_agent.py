@@ -1,18 +1,22 @@
 """Runs an agent as it is after months: `python -m tests.fleet.month.old_agent ARGUMENT...`.
 
 It writes a record of its load for each minute that the clock has skipped. What would take longer than the test to reach its
-final size has that size from the start: the ring of events, and Python's table of interned strings.
+final size has that size from the start: the ring of events, and Python's table of interned strings. ALLOCATOR_SIGNAL makes
+it print the statistics of both memory allocators.
 """
 
 from __future__ import annotations
 
+import ctypes
 import functools
+import signal
 import sys
 from typing import Any
 
 import agent.cli
 from agent.system.runtime.startup_interrupt import StartupInterrupt
 
+ALLOCATOR_SIGNAL = signal.SIGRTMIN
 MINUTE_MS = 60_000
 LOAD = {
     "cpu": 0.1,
@@ -25,6 +29,11 @@ LOAD = {
 """Body of such a record, of the usual size."""
 FILE_NAMES = 20_000
 """`pathlib` interns each name. Freed ones keep their place until the table is rebuilt, the first time with a larger size."""
+
+
+def print_allocator_statistics(*_: object) -> None:
+    sys._debugmallocstats()
+    ctypes.CDLL(None).malloc_stats()
 
 
 def main() -> None:
@@ -63,13 +72,19 @@ def main() -> None:
     restore = EventLog.restore
 
     def restore_full_ring(log: EventLog, events: list[Any]) -> None:
-        old = log.emit("daemon.changed", daemon="old", from_="starting", to="running", reason="it is ready")
-        restore(log, [old] * RING_EVENTS + events)
+        old = log.emit("daemon.changed", from_="starting", to="running")
+        # Like real events, each copy has its own texts.
+        copies = [
+            old | {"at_ms": old["at_ms"] - age, "daemon": f"old-{age}", "reason": f"ready after {age} ms"}
+            for age in reversed(range(RING_EVENTS))
+        ]
+        restore(log, copies + events)
 
     for number in range(FILE_NAMES):
         sys.intern(f"file-{number}")
     JournalLog.append, EventLog.restore = append_each_minute, restore_full_ring
     engine.EngineConfig = functools.partial(engine.EngineConfig, late_tick_ms=2**40)  # a night is no trouble
+    signal.signal(ALLOCATOR_SIGNAL, print_allocator_statistics)
     agent.cli.main()
 
 

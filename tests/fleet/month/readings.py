@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable
@@ -13,13 +14,17 @@ from typing import Any
 import psutil
 
 from agent.protocol.lists import LISTS
+from tests.fleet.harness import Agent
 from tests.fleet.month.days import HOSTS, STEADY, Month
+from tests.fleet.month.old_agent import ALLOCATOR_SIGNAL
+from tests.waiting import wait_until
 from tui.client.client import Client
 
 Reading = dict[tuple[str, str], float]
 """Figures by their unit and their subject."""
 MEMORY, DESCRIPTORS, THREADS, LIST = "MB of memory", "descriptors", "threads", "ms of CPU"
 OWN_MEMORY = "MB of memory not from files"
+ALLOCATED = "MB allocated"
 RECORDS, FILES = "MB in databases and copies", "MB in other files"
 REST_S = 3.0
 """Time for the agents to delete what has expired at night."""
@@ -35,6 +40,7 @@ def read(month: Month) -> Reading:
         process = psutil.Process(month.fleet.agents[name].pid)
         memory = process.memory_info()
         found[MEMORY, name], found[OWN_MEMORY, name] = memory.rss / 1e6, (memory.rss - memory.shared) / 1e6
+        found[ALLOCATED, name] = _allocated_bytes(month.fleet.agents[name]) / 1e6
         found[DESCRIPTORS, name] = process.num_fds()
         found[THREADS, name] = process.num_threads()
     for name in HOSTS:
@@ -43,6 +49,17 @@ def read(month: Month) -> Reading:
     found |= month.fleet.ask(month.fleet.agents["a"], lambda client: _time_lists(month, client))
     month.pass_time(2 * 60)  # else the index of the audit, which is kept for a minute, would stay all day
     return found
+
+
+def _allocated_bytes(agent: Agent) -> int:
+    """Returns the size of the blocks in use, which excludes the gaps that Python's allocator and glibc's leave."""
+    start = len(agent.lines)
+    agent.signal(ALLOCATOR_SIGNAL)
+    pattern = re.compile(
+        r"bytes in allocated blocks += +([\d,]+).*in use bytes += +(\d+).*max mmap bytes", re.DOTALL
+    )
+    sizes = wait_until(lambda: pattern.search("\n".join(agent.lines[start:])), "the allocators' statistics")
+    return sum(int(size.replace(",", "")) for size in sizes.groups())
 
 
 def _sizes(folder: Path) -> Counter[str]:
