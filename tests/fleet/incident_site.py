@@ -61,6 +61,8 @@ class Site:
             self._start(name)
         for agent in self.agents.values():
             agent.wait("node.ready", 60)
+        for name in self.agents:
+            self._wait_until_alive(name)
         self.laptop = lan.host()
         self.apply(SPEC)
 
@@ -146,7 +148,10 @@ class Site:
         agent = self.agents[name]
         agent.process = None
         agent.start()
-        wait_until(lambda: self.node(name)["state"] == "alive", f"{name} is back")
+        self._wait_until_alive(name)
+
+    def _wait_until_alive(self, name: str) -> None:
+        wait_until(lambda: self.node(name)["state"] == "alive", f"{name} is alive")
 
     def set_clock(self, name: str, offset: str = "") -> None:
         """Starts the agent of a host again, with a clock that is wrong by `offset`, such as `+1h`."""

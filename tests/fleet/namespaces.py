@@ -235,7 +235,9 @@ class Lan:
         fleet = Fleet(self.base / f"host{number}", **env)
         del fleet.env["QD_NO_MDNS"]  # multicast stays in the simulated network
         if self.hosts:
-            shutil.copytree(self.hosts[0].fleet.home / "config", fleet.home / "config")
+            config = self.hosts[0].fleet.home / "config"
+            # The first host's agent may be replacing a file.
+            shutil.copytree(config, fleet.home / "config", ignore=shutil.ignore_patterns("*.tmp"))
         else:
             fleet.init()
         host = Host(self, number, fleet, segments or (self.segments[0],))

@@ -46,6 +46,7 @@ def test_revoked_key_is_refused_and_stays_revoked(site: Site, disk: Path, fault:
         web_2.own.stop()
         remount(disk, "ro")
         web_2.own.start()
+        wait_for_role([web_2.own], key, "admin")
 
     done = desk.qd("operators", "revoke", "former", *via_web_1)
 

@@ -26,7 +26,7 @@ def apply_alert(
     spec = fleet.home / "alerts.toml"
     text = f'[[alert]]\nname = "{name}"\nwhen = "{when}"\nto = ["{url}"]\n'
     spec.write_text(f"{more or 'daemon = []'}\n{text}")
-    done = fleet.qd("apply", str(spec), "--json")
+    done = fleet.qd("apply", str(spec), "--mesh", "alpha", "--json")
     assert done.returncode == 0, done.stderr
 
 

@@ -29,7 +29,7 @@ pytestmark = pytest.mark.fleet
 
 SECTOR_BYTES = 512
 SAMPLED_FILES = 6
-TEMPORARY = re.compile(r"\.db|/commands/|/heartbeats/|\.tmp$")
+TEMPORARY = re.compile(r"\.db|/code/|/commands/|/heartbeats/|\.tmp$")
 SPEC = """
 [[check]]
 name = "backup"

@@ -208,7 +208,13 @@ INCIDENTS = [
         forget_a_cordon,
         ("report runs on 0 of 1 hosts", "job-1 is cordoned"),
         lambda site: site.runs("report"),
-        cure=(("4", "no node can run it"), ("p", "› job-1"), ("C", "Enter"), ("Enter", "")),
+        cure=(
+            ("4", "no node can run it"),
+            ("H", "› job-1"),
+            (".", "uncordon"),
+            ("Enter", "Uncordon"),
+            ("Enter", ""),
+        ),
         plain_cure=confirmed("uncordon job-1"),
     ),
     Incident(
@@ -219,7 +225,7 @@ INCIDENTS = [
         know=(
             ("", "shop logs errors"),
             ("4", "errors a minute"),
-            ("Enter", "Logs shop"),
+            ("l", "Logs shop"),
             ("g", ""),
         ),
         cure=SPEC_BACK,

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from discovery.lease import LeaseConfig
 from tests.fleet.harness import Agent, Fleet
 from tests.fleet.view_recorder import ViewRecorder
 from tests.waiting import wait_until
@@ -149,6 +150,8 @@ def test_publisher_that_ends_is_replaced_and_no_view_goes_blank(settled: Meshes,
             holder.signal(signal.SIGTERM)
         elif how == "stop":
             holder.signal(signal.SIGSTOP)
+            # A gateway that has just started can claim sooner, and a holder whose lease is still valid outbids it.
+            time.sleep(LeaseConfig().ttl_s)
         else:
             (answer,) = settled.fleet.qd_json("update", holder.name, "--via", other.name)
             assert answer["result"] == "accepted"

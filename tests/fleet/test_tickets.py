@@ -86,8 +86,8 @@ def test_lists_of_root_name_the_hosts_that_they_lack(mesh: Mesh) -> None:
         hits = mesh.rented.qd_json("search", "PRIVATELINE", *flags)
         return {hit["node"] for hit in hits if hit["where"] == "log"}
 
+    wait_until(lambda: logs_with_hits(*mesh.operator) == {"web", "rented", "spare"}, "all have logged")
     assert logs_with_hits() == {"rented"}
-    assert logs_with_hits(*mesh.operator) == {"web", "rented", "spare"}
 
 
 def test_root_sees_no_command_line_or_output_of_another_host(mesh: Mesh) -> None:
