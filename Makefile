@@ -7,10 +7,10 @@ DOCS_VENV := .venv-docs
 PYTHONS := https://raw.githubusercontent.com/astral-sh/uv/main/crates/uv-python-managed/download-metadata.json
 UV     := $(shell command -v uv 2>/dev/null)
 # The tests keep their files in memory if there is room and TMPDIR is not set: on a disk each fsync waits for those of all other
-# tests. They take about 2 GB, and stay until the next run.
+# tests. All files together take 9 GB, so those of a test that passes are deleted at once. The others stay until the next run.
 MEMORY := $(if $(TMPDIR),,$(shell findmnt -bnro AVAIL,OPTIONS /dev/shm 2>/dev/null | awk '$$1 > 6e9 && !/noexec/ {print "/dev/shm"; exit}'))
 TEST_PYTHON := $(if $(MEMORY),TMPDIR=$(MEMORY)) $(BIN)/python
-PYTEST_ARGS := -m pytest -o tmp_path_retention_count=1
+PYTEST_ARGS := -m pytest -o tmp_path_retention_count=1 -o tmp_path_retention_policy=failed
 PYTEST := $(TEST_PYTHON) $(PYTEST_ARGS)
 BY_FILE := --dist loadfile --no-loadscope-reorder
 # TESTS=PATH narrows a run, and WORKERS=N sets the number of files that run at the same time. The tests of `make test` mostly
