@@ -13,10 +13,11 @@ import re
 import shlex
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import chdir, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -384,6 +385,38 @@ def test_stopped_or_killed_process_is_replaced(laptop: Laptop, number: int) -> N
     with suppress(psutil.NoSuchProcess):
         server.resume()
     wait_until(lambda: has_ended(server), "the end of the old process")
+
+
+def test_process_that_starts_slowly_is_kept(laptop: Laptop, tmp_path: Path) -> None:
+    gate, forks = tmp_path / "gate", tmp_path / "forks"
+    laptop.customize_python(f"""if True:
+        import os, sys, time
+        if "tui.cli.background.server" in sys.orig_argv:
+            os.register_at_fork(before=lambda: open("{forks}", "ab", buffering=0).write(b"x"))
+            while not os.path.exists("{gate}"):
+                time.sleep(0.05)""")
+    laptop.run("nodes")
+    (path,) = tmp_path.glob("quarterdeck-commands-*/*")
+    first = path.stat()
+
+    assert laptop.names() == ["a", "b", "s"]
+    assert path.stat().st_mtime_ns == first.st_mtime_ns
+
+    # A fork for the command that gave up would count as the first command, after which the process would end.
+    gate.touch()
+    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as sock, chdir(path.parent):
+        sock.connect(path.name)
+        assert sock.recv(16)
+    assert forks.read_text() == "x"
+
+
+def test_process_that_never_gets_ready_is_replaced(laptop: Laptop, tmp_path: Path) -> None:
+    server = laptop.warm_up()
+    server.suspend()
+    (path,) = tmp_path.glob("quarterdeck-commands-*/*")
+    path.chmod(launcher.STARTING_MODE)
+    os.utime(path, (0, 0))
+    wait_until(lambda: REUSED in laptop.run("nodes").stderr, "a new process", pause_factor=0)
 
 
 def test_process_of_another_build_is_replaced(laptop: Laptop, tmp_path: Path) -> None:

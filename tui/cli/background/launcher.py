@@ -12,6 +12,7 @@ import fcntl
 import marshal
 import os
 import sys
+import time
 from importlib.util import source_hash
 
 from agent.system.runtime.startup_interrupt import StartupInterrupt
@@ -42,6 +43,8 @@ START_TIMEOUT_S = 3.0
 STARTING_MODE = 0o200
 READY_MODE = 0o600
 """The socket's mode shows which of the two timeouts applies."""
+STUCK_AFTER_S = 60.0
+"""Until this age, a process that is still starting isn't replaced. On a slow machine, the next would be no faster."""
 
 LISTENER_FD = 0
 STARTER_FD = 3
@@ -140,13 +143,16 @@ class _Server:
         """Hands the command to a new fork. Returns None if no process responds."""
         sock = _socket.socket(_socket.AF_UNIX, _socket.SOCK_SEQPACKET)
         try:
-            is_ready = os.stat(self._path).st_mode & 0o777 == READY_MODE
-            sock.settimeout(GREETING_TIMEOUT_S if is_ready else START_TIMEOUT_S)
+            info = os.stat(self._path)
+            is_starting = info.st_mode & 0o777 != READY_MODE and time.time() - info.st_mtime < STUCK_AFTER_S
+            sock.settimeout(START_TIMEOUT_S if is_starting else GREETING_TIMEOUT_S)
             sock.connect(self._path)
             return _Fork(sock)
         except OSError as error:
             sock.close()
-            if isinstance(error, ConnectionRefusedError | TimeoutError):  # the process was killed or stopped
+            was_killed = isinstance(error, ConnectionRefusedError)
+            was_stopped = isinstance(error, TimeoutError) and not is_starting
+            if was_killed or was_stopped:
                 os.unlink(self._path)
             return None
 

@@ -14,6 +14,7 @@ with StartupInterrupt():
     import importlib
     import marshal
     import os
+    import select
     import signal
     import socket
     import sys
@@ -88,7 +89,8 @@ class Server:
             return
         launcher, _ = self._listener.accept()
         with launcher:
-            if not is_own_user(launcher):
+            has_given_up = select.select([launcher], [], [], 0)[0]  # it sends nothing before the greeting
+            if has_given_up or not is_own_user(launcher):
                 return
             own_end, forks_end = socket.socketpair(type=socket.SOCK_SEQPACKET)
             with forks_end:
