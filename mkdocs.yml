@@ -7,7 +7,8 @@ hooks: [docs/site_hooks.py]
 exclude_docs: |
   *.py
   __pycache__/
-  requirements.*
+  /requirements.in
+  /requirements.txt
 validation:
   omitted_files: warn
   absolute_links: warn
