@@ -48,7 +48,8 @@ ATTEMPTS_PER_PORT = 50
 MAX_JOINS = 8
 """Maximum number of `--join` addresses that an agent is started with."""
 BOOT_TIMEOUT_S = 30.0
-BOOT_TIMEOUT_PER_NODE_S = 1.0
+BOOT_TIMEOUT_PER_NODE_S = 5.0
+"""Enough for the first start on a slow machine, when each agent may have to compile its modules."""
 POLL_INTERVAL_S = 0.05
 REAP_INTERVAL_S = 0.2
 EXTERNAL_EXIT_TIMEOUT_S = 0.5
