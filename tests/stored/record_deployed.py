@@ -1,13 +1,14 @@
 """Records two meshes whose hosts a released version added one after the other. `deployed.py` describes them.
 
     unshare --net --uts --pid --fork --mount-proc \\
-        sh -c 'ip link set lo up; python -m tests.stored.record_deployed 0.6.0'
+        sh -c 'ip link set lo up; python -m tests.stored.record_deployed 0.8.0'
 
 Writes `deployed.tar.xz` into the folder of that version. Record it on a fresh system, as for `record_release.py`.
 
 A host gets its keys from the code that `qd deploy` runs in that version. Only ssh and the installation are left out:
 
-- Since 0.4.0, `MeshMembership.admission` makes a bundle, and `tui.deploy.join_host` stores it on the host.
+- Since 0.8.0, `tui.deploy.join_host` makes a node key, `Admissions` signs for it, and the host stores the bundle.
+- From 0.4.0 to 0.7.0, `MeshMembership.admission` makes a bundle, and `tui.deploy.join_host` stores it on the host.
 - In 0.2.0 and 0.3.0, the host runs `qd join` with an invitation. A node on the operator's machine invites the first host.
 - 0.1.0 has no `qd deploy`. People ran `qd invite` and `qd join` themselves.
 """
@@ -97,12 +98,16 @@ class Machine:
 def deploy(version: str, operator: Machine, host: Machine, inviter: Machine) -> None:
     """Adds a host and starts its agent. Since 0.4.0 the released code chooses the inviter, so no other agent may run
     unless the inviter is the operator's own machine."""
-    if is_since(version, "0.4.0"):
+    if is_since(version, "0.8.0"):
+        admit(operator, host)
+    elif is_since(version, "0.4.0"):
         bundle = operator.run([*DEPLOY_STEPS, "admission", MESH])
         host.run(argv("tui.deploy.join_host", str(host.home), MESH), bundle)
     else:
         host.qd("join", "-", "--json", stdin=invite(version, operator, inviter))
-    host.start_agent()
+    # `--join` stands in for the step of `qd deploy` that asks the mesh to contact the new host.
+    needs_address = is_since(version, "0.8.0") and inviter is operator and inviter.is_running
+    host.start_agent(*(["--join", inviter.address] if needs_address else []))
     if inviter.is_running:
         host.wait_until_it_sees(inviter.name)
     if is_since(version, "0.4.0"):
@@ -114,6 +119,14 @@ def deploy(version: str, operator: Machine, host: Machine, inviter: Machine) -> 
             "addr": [ADDRESSES[host.name], PORT],
         }
         operator.run([*DEPLOY_STEPS, "remember", MESH], json.dumps(node))
+
+
+def admit(operator: Machine, host: Machine) -> None:
+    """Signs for a new node key of the host, and gives the host the mesh's keys."""
+    request = operator.run([*DEPLOY_STEPS, "key_request", MESH])
+    pub = host.run(argv("tui.deploy.join_host", "key", str(host.home), MESH, host.name), request)
+    bundle = operator.run([*DEPLOY_STEPS, "admit", MESH], json.dumps({"name": host.name, "pub": pub}))
+    host.run(argv("tui.deploy.join_host", "store", str(host.home), MESH, ""), bundle)
 
 
 def invite(version: str, operator: Machine, inviter: Machine) -> str:

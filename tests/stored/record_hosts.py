@@ -1,6 +1,6 @@
 """Records a mesh that a released `qd deploy` installed on real hosts. `test_stored_hosts.py` describes it.
 
-    python -m tests.stored.record_hosts 0.7.0
+    python -m tests.stored.record_hosts 0.8.0
 
 Writes `hosts.tar.xz` into the folder of that version. It needs what the tests in `tests/hosts` need.
 """

@@ -1,7 +1,7 @@
 """Records the home and the interface of a released version, for the tests in this folder.
 
     unshare --net --uts --pid --fork --mount-proc \\
-        sh -c 'ip link set lo up; hostname host1; python -m tests.stored.record_release 0.6.0'
+        sh -c 'ip link set lo up; hostname host1; python -m tests.stored.record_release 0.8.0'
 
 Writes `home.tar.xz` and `surface.json` into the folder of that version. The home holds the path of that Python, the
 running processes, and lists of packages, mounts and files in /etc. So record it on a fresh system.
@@ -31,6 +31,7 @@ from tests.stored.surface import (
     QUESTIONS_0_3,
     QUESTIONS_0_4,
     QUESTIONS_0_6,
+    QUESTIONS_0_8,
     answer,
     shape,
 )
@@ -169,6 +170,27 @@ images = ["shop"]
 packages = false
 """
 """Added to the spec since 0.7.0."""
+SETTINGS_0_8 = """
+[[check]]
+name = "intranet"
+url = "https://127.0.0.1:9/"
+ca = "/etc/intranet-ca.pem"
+enabled = false
+
+[[alert]]
+name = "unrouted"
+when = "disks size>800000GB"
+to = []
+
+[[host]]
+on = "kind=compute,tag.zone=a"
+ignore_unwatched = ["both-conditions"]
+
+[[host]]
+on = "kind=compute,tag.zone=b"
+ignore_unwatched = ["one-condition"]
+"""
+"""Added to the spec since 0.8.0, in which a comma between two conditions began to mean that both must hold."""
 REMOVED_CHECK = """
 [[check]]
 name = "retired"
@@ -185,6 +207,10 @@ REPORT_SCHEDULE = "0 8 * * mon"
 """Schedule of the contact `weekly`, since 0.5.0."""
 SECRET = "open sesame"
 """Value of the secret `db`, since 0.4.0."""
+REPLACED_SECRET = "former-pass-of-the-vault"
+"""Former value of the secret `vault`, which the log of the daemon `web` contains, since 0.8.0."""
+INVITED_HOST = "guest"
+"""Name of a host that joined by an invitation without secrets, and is down, since 0.8.0."""
 CHECK_PAGES = "checks.json"
 """Name of the file in the home with the answer of `qd check` for each check, since 0.4.0."""
 CHECK_PAGES_0_6 = "checks-0.6.json"
@@ -246,6 +272,7 @@ def spec_of(version: str) -> str:
         "0.5.0": CHECKS_0_5,
         "0.6.0": SETTINGS_0_6,
         "0.7.0": SETTINGS_0_7,
+        "0.8.0": SETTINGS_0_8,
     }
     return "".join(text for first, text in additions.items() if is_since(version, first))
 
@@ -307,6 +334,9 @@ def fill_home(qd: ReleasedBuild, folder: Path, version: str) -> dict[str, object
             fill_features_of_0_6(qd, folder, spec)
             found |= answer_keys(qd, QUESTIONS_0_6)
             found |= answer_keys(qd, {"apply --check": ("apply", "--check", str(spec))})
+        if is_since(version, "0.8.0"):
+            fill_features_of_0_8(qd, folder)
+            found |= answer_keys(qd, QUESTIONS_0_8)
         if is_since(version, "0.5.0"):
             output["headers"] = {command: piped_headers(command, qd.qd) for command in TABLE_COMMANDS}
         qd.qd("cordon", "n1", "--yes")
@@ -395,12 +425,35 @@ def fill_features_of_0_6(qd: ReleasedBuild, folder: Path, spec: Path) -> None:
     qd.wait("meshes", until=lambda rows: any(row["mesh"] == OTHER_MESH and row["expired"] for row in rows))
 
 
+def fill_features_of_0_8(qd: ReleasedBuild, folder: Path) -> None:
+    """Creates what 0.8.0 added besides the spec: the hash of a replaced secret, a copied folder, a host that a signed
+    invitation admitted, and an open invitation."""
+    qd.qd("secrets", "set", "vault", text=REPLACED_SECRET)
+    with (qd.home / "state/lab/n1/daemons/web/log").open("a") as log:
+        log.write(f"opened with {REPLACED_SECRET}\n")
+    qd.qd("secrets", "set", "vault", "--yes", text="present-pass-of-the-vault")
+
+    (site := folder / "site").mkdir()
+    (site / "index.html").write_text("welcome\n")
+    (folder / "served").mkdir()
+    qd.qd("copy", str(site), f"n1:{folder}/served/", "--then", "true", "--yes")
+
+    guest = ReleasedBuild(qd.code, folder / INVITED_HOST)
+    guest.home.mkdir()
+    guest.qd("join", "-", text=json.loads(qd.qd("invite", "--no-secrets", "--json"))["token"])
+    with guest.agent(INVITED_HOST, "--tag", "zone=a"):
+        qd.wait("nodes", until=lambda rows: any(row["name"] == INVITED_HOST for row in rows))
+    qd.qd("invite")
+
+
 def pack(home: Path, file: Path) -> None:
     """Archives the home without names and times, so that equal content gives equal archives. Leaves out the files that
-    only reserve disk space: `reserve`, and since 0.4.0 `reserve.N`, whose random bytes can't be compressed."""
+    only reserve disk space: `reserve`, and since 0.4.0 `reserve.N`, whose random bytes can't be compressed. Also leaves
+    out a node's copy of its modules, which each start replaces."""
 
     def plain(info: tarfile.TarInfo) -> tarfile.TarInfo | None:
-        if Path(info.name).stem == "reserve":
+        path = Path(info.name)
+        if path.stem == "reserve" or path.match("state/*/*/code"):
             return None
         info.uid = info.gid = info.mtime = 0
         info.uname = info.gname = ""

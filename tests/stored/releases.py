@@ -26,6 +26,7 @@ COMMITS = {
     "0.5.0": "19ee47b",
     "0.6.0": "ef58695",
     "0.7.0": "14eb9ce",
+    "0.8.0": "4b51f66",
 }
 LATEST_RELEASE = list(COMMITS)[-1]
 ROOT = Path(__file__).parents[2]
@@ -36,6 +37,10 @@ COMPILED = ROOT / "build" / "releases"
 def is_since(version: str, first: str) -> bool:
     """Returns True if `version` is `first` or a later one."""
     return [int(part) for part in version.split(".")] >= [int(part) for part in first.split(".")]
+
+
+def releases_since(first: str) -> list[str]:
+    return [version for version in COMMITS if is_since(version, first)]
 
 
 def code_of(version: str, folder: Path, *more: str) -> Path:

@@ -71,6 +71,9 @@ HOST_QUESTIONS_0_4: dict[str, tuple[str, ...]] = {
 """Lists of 0.4.0 whose rows depend on the machine. The tests compare their keys with the declared ones."""
 QUESTIONS_0_6: dict[str, tuple[str, ...]] = {"config": ("config",)}
 """Further commands, which exist since 0.6.0."""
+QUESTIONS_0_8: dict[str, tuple[str, ...]] = {"service": ("service", "n1/web")}
+"""Further commands, which exist since 0.8.0. `json_keys` covers `qd ports` and `qd timers`, whose rows depend on the
+machine."""
 RUNTIME_CLASSES = ("agent.programs.engine_runtime:EngineRuntime", "agent.programs.loop:MeshLoop")
 """The daemon runtime, and the class of its `loop`."""
 

@@ -19,8 +19,9 @@ from typing import Any, NamedTuple
 
 import pytest
 
+from agent.mesh.admission.access_file import AccessFile
 from agent.protocol.lists import LISTS
-from agent.system.home import read_identity
+from agent.system.home import Home, read_identity
 from discovery.identity import id_text
 from docs.json_keys import ANSWERS, keys_of
 from tests.fleet.harness import Agent, Fleet
@@ -29,15 +30,17 @@ from tests.stored.record_release import (
     CHECK_PAGES,
     CHECK_PAGES_0_6,
     INCIDENT,
+    INVITED_HOST,
     OTHER_MESH,
     PING_TOKEN,
     REMOVED_CHECK,
+    REPLACED_SECRET,
     REPORT_SCHEDULE,
     SECRET,
     SPEC,
     spec_of,
 )
-from tests.stored.releases import COMMITS, is_since
+from tests.stored.releases import COMMITS, is_since, releases_since
 from tests.stored.surface import (
     HOST_QUESTIONS_0_4,
     LATER_QUESTIONS,
@@ -314,7 +317,7 @@ def test_incident_file_order_and_job_of_0_3_0_open(opened: OpenedHome) -> None:
 
 
 @pytest.mark.slow_variants
-@pytest.mark.parametrize("version", ["0.4.0", "0.5.0", "0.6.0", "0.7.0"])
+@pytest.mark.parametrize("version", releases_since("0.4.0"))
 def test_stored_secret_and_contact_have_their_values(tmp_path: Path, version: str) -> None:
     with Fleet(unpack_home(version, tmp_path)) as fleet:
         fleet.agent("n1", mesh="lab").start().wait("node.ready")
@@ -332,7 +335,7 @@ def test_stored_secret_and_contact_have_their_values(tmp_path: Path, version: st
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("version", ["0.4.0", "0.5.0", "0.6.0", "0.7.0"])
+@pytest.mark.parametrize("version", releases_since("0.4.0"))
 def test_stored_check_history_and_heartbeat_run_are_known(tmp_path: Path, version: str) -> None:
     """Both expire, so the clock is set to an hour after the recording."""
     home = unpack_home(version, tmp_path)
@@ -361,7 +364,7 @@ def test_stored_check_history_and_heartbeat_run_are_known(tmp_path: Path, versio
     assert [(run["node"], run["ok"]) for run in backup["results"]] == [("n1", True)]
 
 
-@pytest.mark.parametrize("version", ["0.5.0", "0.6.0", "0.7.0"])
+@pytest.mark.parametrize("version", releases_since("0.5.0"))
 @pytest.mark.slow_variants
 def test_stored_report_schedule_and_ping_token_still_apply(tmp_path: Path, version: str) -> None:
     with Fleet(unpack_home(version, tmp_path)) as fleet:
@@ -451,3 +454,31 @@ def test_histories_of_a_command_check_and_a_removed_check_of_0_6_0_are_known(tmp
         wait_until(lambda: "retired" in {row["name"] for row in fleet.qd_json("checks")}, "the check is back")
         for name, page in stored.items():
             assert page["history"]["changes"][0] in fleet.qd_json("check", name)["history"]["changes"], name
+
+
+@pytest.fixture(scope="module")
+def fleet_of_0_8(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Fleet]:
+    with Fleet(unpack_home("0.8.0", tmp_path_factory.mktemp("stored"))) as fleet:
+        fleet.agent("n1", mesh="lab").start().wait("node.ready")
+        yield fleet
+
+
+def test_selector_of_0_8_0_still_needs_both_conditions(fleet_of_0_8: Fleet) -> None:
+    def ignored() -> list[str]:
+        return next(
+            row["value"] for row in fleet_of_0_8.qd_json("config") if row["key"] == "ignore_unwatched"
+        )
+
+    assert wait_until(ignored, "the settings of [[host]]") == ["both-conditions"]
+
+
+def test_secret_that_0_8_0_has_replaced_is_still_masked(fleet_of_0_8: Fleet) -> None:
+    log = fleet_of_0_8.qd("logs", "n1/web").stdout
+    assert "opened with" in log and REPLACED_SECRET not in log
+
+
+def test_admissions_and_invitations_of_0_8_0_are_known(fleet_of_0_8: Fleet) -> None:
+    state = AccessFile(Home.open(fleet_of_0_8.home), "lab").read().state
+    has_secrets = {member.name: member.secrets for member in state.members.values() if member.op_id}
+    assert has_secrets.items() >= {"n1": True, "away": True, INVITED_HOST: False}.items()
+    assert sorted(bool(invitation.joined) for invitation in state.invitations.values()) == [False, True]

@@ -1,4 +1,4 @@
-"""Tests that a mesh that 0.7.0 deployed on real hosts opens whole. `record_hosts.py` recorded it.
+"""Tests that the mesh that each release since 0.7.0 deployed on real hosts opens whole. `record_hosts.py` recorded them.
 
 web-1 has updated the image of a Compose service, and nas is read-only. The key `colleague` and the host web-2 were locked
 out as stolen. The agents run in network namespaces, because their homes have the addresses of the recording.
@@ -32,6 +32,7 @@ from tests.stored.record_hosts import (
     measured,
 )
 from tests.stored.record_release import SECRET
+from tests.stored.releases import is_since, releases_since
 from tests.waiting import wait_until
 from tui.exit_codes import NOT_AUTHORISED
 
@@ -39,9 +40,10 @@ pytestmark = pytest.mark.fleet
 
 
 class StoredMesh(NamedTuple):
+    version: str
     folder: Path
     answers: dict[str, Any]
-    """The answers of 0.7.0."""
+    """The answers of that version."""
     machines: dict[str, Host]
 
     def ask(self, *words: str) -> Any:
@@ -55,11 +57,11 @@ def restore(network: Lan, home: Path, **env: str) -> Host:
     return host
 
 
-@pytest.fixture(scope="module")
-def mesh(tmp_path_factory: pytest.TempPathFactory) -> Iterator[StoredMesh]:
+@pytest.fixture(scope="module", params=releases_since("0.7.0"))
+def mesh(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[StoredMesh]:
     """Runs the stored agents. Their history expires, so the clock is set to ten minutes after the recording."""
     base = tmp_path_factory.mktemp("stored")
-    with tarfile.open(Path(__file__).parent / "0.7.0" / ARCHIVE) as archive:
+    with tarfile.open(Path(__file__).parent / request.param / ARCHIVE) as archive:
         archive.extraction_filter = getattr(tarfile, "data_filter", None)  # not in Debian 12's Python
         archive.extractall(base)
     folder = base / "hosts"
@@ -77,7 +79,7 @@ def mesh(tmp_path_factory: pytest.TempPathFactory) -> Iterator[StoredMesh]:
         web.agent(DOCKER_HOST, mesh="lab").start().wait("node.ready")
         for name, flags in ((STOLEN_HOST, []), (READ_ONLY_HOST, ["--read-only"])):
             machines[name].agent(name, *flags, join=web, mesh="lab").start().wait("node.ready")
-        stored = StoredMesh(folder, answers, machines)
+        stored = StoredMesh(request.param, folder, answers, machines)
         wait_until(lambda: len(stored.ask("nodes")) > 1, "the hosts see each other")
         yield stored
 
@@ -111,13 +113,14 @@ def test_stolen_key_and_host_stay_locked_out(mesh: StoredMesh) -> None:
         assert done.returncode == NOT_AUTHORISED, done.stderr
 
 
-def test_secret_is_on_the_remaining_hosts_only(mesh: StoredMesh) -> None:
+def test_secret_is_only_on_the_hosts_that_may_hold_it(mesh: StoredMesh) -> None:
     assert columns(mesh.ask("secrets"), "name", "by") == columns(mesh.answers["secrets"], "name", "by")
+    holders = [DOCKER_HOST] if is_since(mesh.version, "0.8.0") else [DOCKER_HOST, READ_ONLY_HOST]
     for name in (DOCKER_HOST, READ_ONLY_HOST, STOLEN_HOST):
         state = mesh.machines[name].fleet.home / "state/lab" / name
         node_key = read_identity(state / "identity_ed25519", "node key")
         values = [unseal(file.read_bytes(), node_key) for file in state.glob("secrets/*")]
-        assert values == ([] if name == STOLEN_HOST else [SECRET.encode()])
+        assert values == ([SECRET.encode()] if name in holders else [])
 
 
 def test_history_of_a_service_has_its_samples(mesh: StoredMesh) -> None:
