@@ -56,8 +56,6 @@ STAND_BY_S = 15.0
 """Failover delay: a host waits this long for each host with a lower id to start a patch window's job."""
 MISSED_S = 10.0
 """Time for the job of a window to arrive from other hosts, before the window counts as missed."""
-SKIP_AHEAD_S = 2 * LONGEST_SLEEP_S
-"""Time before a window opens at which it is recorded as missed, if the hosts run different versions."""
 GATHER_S = 30.0
 """Time after agent start in which patch windows wait for other hosts that may be booting too."""
 
@@ -115,18 +113,16 @@ class PatchWindows:
         # Jobs are timed by the system clock. While that is wrong, the window is left to another host, or missed.
         due = self._due_windows(entries, now_ms) if abs(CLOCK.error_ms()) < CLOCK_SKEW_MS else []
         nodes = self._nodes()
-        upcoming = _next_windows(entries, now_ms)
         try:
             require_one_version(node.record for node in nodes if node.is_present and node.record.is_host)
         except Refused as refusal:
-            blocked = due + self._imminent_windows(upcoming, now_ms)
-            await self._skip_windows(spec, blocked, nodes, refusal.sentence)
-            return WAITING_S if blocked or has_missed else LONGEST_SLEEP_S
+            await self._skip_windows(spec, due, nodes, refusal.sentence)
+            return WAITING_S if due or has_missed else LONGEST_SLEEP_S
         if due:
             await self._begin_first_possible(spec, due, nodes)
             return WAITING_S
         self._due_since = {}
-        opens_in_s = [(start_ms - now_ms) / 1000 for start_ms, _ in upcoming]
+        opens_in_s = [(start_ms - now_ms) / 1000 for start_ms, _ in _next_windows(entries, now_ms)]
         return min([WAITING_S if has_missed else LONGEST_SLEEP_S, *opens_in_s])
 
     def _due_windows(self, entries: Sequence[PatchSpec], now_ms: int) -> list[tuple[int, PatchSpec]]:
@@ -141,30 +137,15 @@ class PatchWindows:
                 due.append((start_ms, entry))
         return sorted(due, key=lambda window: window[0])
 
-    def _imminent_windows(
-        self, upcoming: Sequence[tuple[int, PatchSpec]], now_ms: int
-    ) -> list[tuple[int, PatchSpec]]:
-        """Returns the `upcoming` patch windows that open within SKIP_AHEAD_S and have no job yet."""
-        jobs = self._chains.admin.state().jobs
-        return [
-            (start_ms, entry)
-            for start_ms, entry in upcoming
-            if start_ms - now_ms <= SKIP_AHEAD_S * 1000 and window_id(entry.name, start_ms) not in jobs
-        ]
-
     async def _skip_windows(
         self, spec: Spec, windows: Sequence[tuple[int, PatchSpec]], nodes: Sequence[KnownHost], why: str
     ) -> None:
-        """Records patch windows as missed because Quarterdeck is being upgraded, which sends a patch report for each.
-
-        The windows can't wait for the upgrade to end, because a host of the previous release starts every open window
-        that has no job yet.
-        """
+        """Records patch windows as missed because Quarterdeck is being upgraded, which sends a patch report for each."""
         if self._why_view_is_incomplete(nodes):
             return
         stand_by_s = self._rank([node for node in nodes if runs_this_version(node.record)]) * STAND_BY_S
         for start_ms, entry in windows:
-            if wall_ms() >= start_ms + (stand_by_s - SKIP_AHEAD_S) * 1000:
+            if wall_ms() >= start_ms + stand_by_s * 1000:
                 await self._commit(spec, *plan_missed(entry, start_ms, nodes, why, id_text(self._context.id)))
 
     async def _begin_first_possible(
