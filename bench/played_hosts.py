@@ -21,7 +21,6 @@ from agent.checks.outbox import Update
 from agent.checks.reports import HostView, Probed
 from agent.node.methods import method_table
 from agent.protocol.api.checks import CHECK_UPDATE
-from agent.protocol.api.specs import READS_SPEC
 from discovery import wire
 from discovery.errors import Refused
 from discovery.identity import id_text
@@ -62,7 +61,7 @@ class PlayedHosts:
     async def _respond(self, method: str, params: object) -> object:
         key = method, msgspec.msgpack.encode(params)
         self._mesh.sent_bytes += len(method) + len(key[1])
-        if not method.startswith("own_") and method != READS_SPEC.name:
+        if not method.startswith("own_"):
             return {}
         if key not in self._answers or time.monotonic() - self._answers[key][0] > FRESH_S:
             self._answers[key] = time.monotonic(), asyncio.create_task(self._own_answer(method, params))

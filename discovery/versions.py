@@ -1,13 +1,13 @@
 """Decides what a node of another version may do. No other module compares versions.
 
-A mesh runs one version, except during an upgrade. Each node advertises its level: 7 for 0.7.0, 8 for 0.8.0.
+A mesh runs one version, except during an upgrade. Each node advertises its level: 8 for 0.8.0, 9 for 0.9.0.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING, NoReturn
+from typing import TYPE_CHECKING
 
 from discovery.errors import Refused
 from discovery.time_units import DAY_MS
@@ -16,13 +16,14 @@ from discovery.wording import some_names
 if TYPE_CHECKING:
     from discovery.member import Record
 
-LEVEL = 8
-OLDEST_PEER_LEVEL = 7
+LEVEL = 9
+OLDEST_PEER_LEVEL = 8
 """Agents from this level on can run beside this version. Older ones are kept out of the mesh."""
 HEAD_START_MS = (LEVEL - 7) * 1000 * DAY_MS
 """Time by which an agent backdates its start in the notifier election, to outrank the hosts that aren't upgraded yet.
 
 As the notifier, such a host would miss the alerts of the rules that it doesn't have, or resolve them as removed.
+Each release adds 1,000 days, counted from 0.7.0, which had none.
 """
 
 
@@ -42,7 +43,7 @@ def is_too_old(node: Record | Mapping[str, object]) -> bool:
 
 
 def is_too_old_release(number: str) -> bool:
-    """Returns True if a release, such as `0.6.0`, is too old to be in the same mesh as this version."""
+    """Returns True if a release, such as `0.7.0`, is too old to be in the same mesh as this version."""
     return tuple(map(int, re.findall(r"\d+", number)[:2])) < (0, OLDEST_PEER_LEVEL)
 
 
@@ -63,32 +64,12 @@ def require_one_version(live_hosts: Iterable[Record | Mapping[str, object]]) -> 
         raise Refused("old_build", other_version(*names))
 
 
-def refuse_old_qd(*_: object) -> NoReturn:
-    """Raises Refused `old_build` for a request that only `qd` 0.7.0 sends.
+def passes_access_to(agent: Mapping[str, object], node: Mapping[str, object]) -> bool:
+    """Returns True if `agent` sends new access records to `node`, and reports if that fails.
 
-    These are an unsigned invitation or join, a copy without a manifest, and the second step of a lock-out.
+    0.8.0 does so only for nodes of its own version. `agent` is a response to `hello`, and `node` a node list row.
     """
-    raise Refused("old_build", "this `qd` is too old for that; upgrade it, and repeat the command")
-
-
-def require_current_token(record_id: bytes) -> None:
-    """Raises Refused `old_build` if an invitation token has no `record_id`, which means that version 0.7.0 created it."""
-    if not record_id:
-        problem = "token: comes from an older version"
-        raise Refused("old_build", f"{problem}; get a new one with this version's `qd invite`")
-
-
-def checks_tickets(node: Record) -> bool:
-    """Returns True if the node checks the operator's permission before serving private data. Otherwise its caller must."""
-    return runs_this_version(node)
-
-
-def has_access_set(node: Record | Mapping[str, object]) -> bool:
-    """Returns True if the node stores grants and revocations as a set. 0.7.0 has them only in the admin log (chain).
-
-    `node` is a gossip record, or an agent's response to `hello`.
-    """
-    return "access" in node if isinstance(node, Mapping) else runs_this_version(node)
+    return runs_this_version(agent) or _level(agent) == _level(node)
 
 
 def may_get_new_secrets(node: Record, *, after_removal: bool) -> bool:

@@ -64,7 +64,7 @@ class Ping(Message, frozen=True, tag=1):
     accepts_mac: bool = False
     """True if the ack may have a MAC in place of the signature."""
     mac_bytes: int = MAC_BYTES
-    """Length of the ack's MAC. It never varies, but the previous release sends a longer MAC without this field."""
+    """Unused, but fields are sent by position."""
     is_pulse: bool = False
     """True if the ping needs no ack, and only shows that its sender doesn't hang. Idle members send pulses."""
 

@@ -9,7 +9,7 @@ ROOT = Path(__file__).parents[1]
 PACKAGES = ("agent", "discovery", "quarterdeck", "tui")
 OWNERS = (ROOT / "agent" / "migrations", ROOT / "discovery" / "versions.py")
 
-RELEASE = re.compile(r"(?<![\d.])0\.[1-7]\.0(?!\.?\d)|(?<![^\W_])0_[1-7](?!\d)")
+RELEASE = re.compile(r"(?<![\d.])0\.[1-8]\.0(?!\.?\d)|(?<![^\W_])0_[1-8](?!\d)")
 """Matches the number of an earlier release, also in a name such as `KEYS_SINCE_0_5`."""
 _LEVEL = r"""(\b(record|member|node|peer|fields|hello)\.level\b|[\[(]["']level["'][\])]|\bLEVEL\b)"""
 _OPERATOR = r' (<|>|<=|>=|==|!=) (?!")'

@@ -30,7 +30,6 @@ from agent.system.processes.machine import machine
 from discovery.error_log import log_and_ignore
 from discovery.errors import Refused, RemoteError, Unreachable
 from discovery.links import Link
-from discovery.versions import refuse_old_qd
 
 logger = logging.getLogger(__name__)
 
@@ -98,8 +97,6 @@ class CopySession:
             raise Refused("unknown_op", f"{operation.op.verb} does not copy a file")
         if machine().is_simulated:
             raise Refused("unsupported", "a demo host has no file system to copy to; use a deployed host")
-        if not args.manifest_size:
-            refuse_old_qd()
         self._args = args
         manifest = b"".join([batch async for batch in self._read(0, args.manifest_size)])
         entries = await run_on_disk(decode_manifest, manifest, args.hash)

@@ -19,7 +19,7 @@ def pin_meaning(body: dict[str, Any]) -> None:
     alert. Since then, these records include the feature level of the node that committed them. For the changes in 0.8.0,
     see `spec_selectors`.
     """
-    # The writer can't set the marks itself, because nodes of 0.7.0 go only by the level.
+    # Only the level counts, not marks that the writer has set.
     body.pop("is_literal", None)
     body.pop("unknown_builtins", None)
     body.pop("has_old_selectors", None)

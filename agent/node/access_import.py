@@ -1,4 +1,4 @@
-"""Fills the access set from what earlier releases have stored, or still commit during an upgrade.
+"""Fills the access set from what the releases without one have stored.
 
 They keep grants, revocations and lock-outs only in the admin chain, and their members only in the inventory. This step
 isn't in `agent.migrations`, because the chains and the inventory import that package.
@@ -6,7 +6,6 @@ isn't in `agent.migrations`, because the chains and the inventory import that pa
 
 from __future__ import annotations
 
-import base64
 import logging
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -20,27 +19,22 @@ from agent.chain.replication.feed_reader import StoredRecord
 from agent.chain.replication.feed_store import FeedStore
 from agent.context.node_context import NodeContext
 from agent.mesh.admission.node_access import NodeAccess
-from agent.mesh.admission.own_admission import folder_admission
 from agent.mesh.inventory.inventory import Inventory
 from agent.mesh.inventory.inventory_entry import replaced_nodes
 from agent.migrations.journal_facts import NO_INVENTORY_FACT
 from agent.protocol.ops.message import VERBS, Op, decode_op
 from agent.protocol.ops.op_args import Forget
-from agent.system.runtime.event_log import wall_ms
-from discovery.bounded_dict import BoundedDict
 from discovery.error_log import log_and_ignore
 from discovery.errors import Refused
 from discovery.identity import id_text, node_id
 from discovery.member import Record
-from discovery.versions import runs_this_version
 
 logger = logging.getLogger(__name__)
 
 IMPORTED_FACT = "access imported"
-"""Journal key of the start time of the last process whose access set was complete. Earlier releases don't update it."""
+"""Journal key of the start time of the last process whose access set was complete. Releases without a set don't update it."""
 UNNAMED_FACT = "unnamed members"
 """Journal key of the public keys of former members that had no inventory entry, so that their names are unknown."""
-PENDING_MAX = 256
 ACCESS_VERBS = frozenset(name for name, verb in VERBS.items() if verb.changes_access)
 
 
@@ -52,8 +46,6 @@ class AccessImport:
     inventory: Inventory
 
     def __post_init__(self) -> None:
-        self._pending = BoundedDict[Position, AccessRecord](PENDING_MAX)
-        """Refused records. Feeds arrive in any order, so the grant of their signer may still come."""
         self._unnamed: set[str] = set(self.context.journal.get(UNNAMED_FACT, [], list[str]))
 
     def run(self) -> None:
@@ -83,11 +75,7 @@ class AccessImport:
             self.context.journal.set(NO_INVENTORY_FACT, None)
 
     def recognise(self, record: Record) -> None:
-        """Admits a node that runs an earlier release, once it has proved that it has the mesh key.
-
-        The node must either be a former member whose name was unknown, or share this node's configuration folder and be
-        too old to sign its own admission.
-        """
+        """Admits a former member whose name was unknown, once it has proved that it has the mesh key."""
         access = self.access
         if access.is_member(record.id) or access.is_removed(record.id):
             return
@@ -95,29 +83,11 @@ class AccessImport:
             self._unnamed.remove(record.pub.hex())
             # The time 0 keeps a node out that a lock-out has left out since.
             access.inherit([InheritedMember(record.pub, record.name, 0)])
-        elif not runs_this_version(record) and self._runs_in_this_folder(record):
-            access.apply(folder_admission(self.context, access.access, record.pub, record.name, record.kind))
-
-    def _runs_in_this_folder(self, record: Record) -> bool:
-        node = (self.context.mesh, record.name, base64.b64encode(record.pub).decode())
-        return any((entry.mesh, entry.name, entry.pub) == node for entry in self.context.home.running())
 
     def mark_done(self) -> None:
         """Records that the next start needs no import. Call this once the imported access records are on disk."""
         with log_and_ignore(logger, "marking the import as done", Refused):
             self.context.journal.set(IMPORTED_FACT, self.context.start_ms)
-
-    def observe(self, stored: StoredRecord) -> None:
-        """Imports a new grant or revocation from the replicated admin log, if a node of an earlier release wrote it."""
-        body = stored.record.body or {}
-        if "level" in body or not isinstance(body.get("verb"), str) or body["verb"] not in ACCESS_VERBS:
-            return
-        for position, _, op in _parse(stored):
-            self._pending[position] = _access_record(position, stored, op, wall_ms())
-        self.access.apply(self._pending[position] for position in sorted(self._pending))
-        ids = self.access.access.ids
-        for position in [position for position, record in self._pending.items() if record.id in ids]:
-            del self._pending[position]
 
     def _stored_ops(self) -> Iterator[tuple[Position, StoredRecord, Op]]:
         verbs = ("kill", "forget", *ACCESS_VERBS)
@@ -149,7 +119,7 @@ def _parse(stored: StoredRecord) -> Iterator[tuple[Position, StoredRecord, Op]]:
             yield position_of(key), stored, decode_op(body["message"])
 
 
-def _access_record(position: Position, stored: StoredRecord, op: Op, stored_ms: int = 0) -> AccessRecord:
+def _access_record(position: Position, stored: StoredRecord, op: Op) -> AccessRecord:
     body = stored.record.body or {}
     early_ms = max(0, op.message.issued_at_ms - position.wall_ms)
-    return AccessRecord(body["message"], body["signature"], early_ms, stored_ms)
+    return AccessRecord(body["message"], body["signature"], early_ms)

@@ -30,13 +30,12 @@ from agent.protocol.api.node_page import LAST, NODE
 from agent.protocol.api.nodes import NODES, RESOLVE
 from agent.protocol.api.reach import OWN_REACH, REACH
 from agent.protocol.api.search import OWN_SEARCH, SEARCH
-from agent.protocol.api.specs import READS_SPEC, SPEC, SPEC_TEXT
+from agent.protocol.api.specs import SPEC, SPEC_TEXT
 from agent.protocol.api.user_chains import HOLDERS, TAIL
 from agent.protocol.api.watch import WATCH
 from agent.protocol.lists.config import CONFIG
 from agent.protocol.lists.host_details import DESCRIPTIONS, LOGINS
 from agent.protocol.lists.suggestions import SUGGESTIONS
-from agent.rpc.admin.spec_methods import reads_spec
 from agent.rpc.routing.member_methods import GreetMethods, MemberMethods
 from agent.secrets.secret_store import SecretStore
 from discovery.errors import Refused
@@ -86,7 +85,6 @@ def _peer_methods(handlers: NodeHandlers) -> dict[str, Handler]:
     pool = handlers.gossip.pool
     members = MemberMethods(pool, network.federation, network.connections, network.router)
     return {
-        **READS_SPEC.serve(reads_spec),
         **members.methods(),
         **network.ssh_join.methods(),
         **network.paths.methods(),

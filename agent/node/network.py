@@ -25,7 +25,7 @@ from agent.node.component_stack import ComponentStack
 from agent.node.gossip import Gossip
 from agent.node.resources import NodeResources
 from discovery.member import Addr
-from discovery.versions import runs_this_version
+from discovery.versions import is_too_old
 
 
 class Network(msgspec.Struct, frozen=True):
@@ -58,7 +58,7 @@ def make_network(resources: NodeResources, gossip: Gossip, stack: ComponentStack
 
     def known_addrs() -> list[Addr]:
         records = [entry.record for entry in federation.inventory.all_entries()]
-        excluded = {addr for record in records if not runs_this_version(record) for addr in record.addrs}
+        excluded = {addr for record in records if is_too_old(record) for addr in record.addrs}
         return [
             addr for addr in seeds.peer_cache.addrs() if addr not in excluded and pool.port.may_reach(addr)
         ]

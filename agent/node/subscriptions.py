@@ -112,7 +112,7 @@ def _subscribe_to_network(components: Components) -> None:
         tasks.of("keys").retrying(workload.access.gate.access_changed),
         tasks.of("chains").retrying(workload.chains.access_changed),
     )
-    workload.chains.admin.record_read.subscribe(tasks.of("chains").guard(workload.access.imports.observe))
+    workload.chains.admin.record_read.subscribe(tasks.of("keys").guard(network.access_sync.ask_writer))
 
 
 def _subscribe_to_admin_state(components: Components, orders: OrderPickup) -> None:

@@ -60,8 +60,6 @@ class Refresh(msgspec.Struct, frozen=True):
     failed: list[FailedSource] = []
     is_marked: bool = False
     """True if a failed fetch left a marker file, which the next successful update by anyone removes."""
-    fetched_ms: int | None = None
-    """Unused, but the previous release needs the key to read this file after a rollback."""
 
 
 class StaleUnits(msgspec.Struct, frozen=True):

@@ -144,7 +144,7 @@ RIGHTS: dict[str, Right] = {
     # Signed ops are authorized by their signature, not by the login that delivers them.
     **_each(Right(ANYBODY, None), "hello", "challenge", "known_keys", "op"),
     **_each(Right(ANYBODY), "run", "run_resume", "copy", "confirm_change"),
-    **_each(Right(READERS), "invite", "inviter", "artifact_put"),
+    **_each(Right(READERS), "inviter", "artifact_put"),
     "join_keys": Right({OP}, ADMIN),
     "holders": Right(READERS, None),
     # Lists, and each node's share of them.
@@ -205,9 +205,7 @@ RIGHTS: dict[str, Right] = {
     # Between nodes.
     **_each(Right(MEMBERS), "push_pull", "gossip", "by_relay", "echo", "watched_meshes"),
     "own_kept_out": Right(MEMBERS),
-    **_each(
-        Right(MEMBERS), "machine", "inventory", "ages", "reads_spec", "job_begin", "job_lacks", "connect_back"
-    ),
+    **_each(Right(MEMBERS), "machine", "inventory", "ages", "job_begin", "job_lacks", "connect_back"),
     **_each(Right(MEMBERS), "chain_vectors", "chain_pull", "chain_push", "chain_trace", "chain_latest"),
     **_each(Right(MEMBERS), "holdings", "holdings_changed", "place", "evict", "confirm", "migrate"),
     **_each(Right(MEMBERS), "keep_copies", "snapshot", "newest_snapshot", "offer_snapshot"),

@@ -18,7 +18,6 @@ from discovery.identity import Identity, id_text
 from discovery.member import Member
 from discovery.rpc import Declaration, Request, Response, to_wire
 from discovery.time_units import MINUTE_MS
-from discovery.versions import checks_tickets, other_version
 from discovery.wording import with_advice
 
 KEY = "ticket"
@@ -56,8 +55,6 @@ class Requester(NamedTuple):
     """The role for the data of other hosts. Only an operator of the mesh has more than `observe`."""
     ticket: Ticket | None = None
     """The ticket that came with the request, even if this host doesn't accept its key."""
-    knows_tickets: bool = True
-    """False if the request comes from a program that can't send a ticket."""
     problem: str = ""
     """The reason why the ticket gives no higher role."""
     key_line: str = ""
@@ -74,8 +71,6 @@ class Requester(NamedTuple):
             raise self.refusal(needed)
 
     def refusal(self, needed: str) -> Refused:
-        if not self.knows_tickets:
-            return Refused("old_build", other_version("your qd, or the agent that it is connected to,"))
         problem = self.problem or "no operator's key has signed the request"
         advice = "run qd with the key of an operator of the mesh, or log in with `ssh -A`"
         return Refused("role", with_advice(f"this needs role {needed}, and {problem}", advice))
@@ -91,23 +86,16 @@ def with_ticket(
 ) -> Request:
     """Adds the operator's ticket (the signed proof of their role) to a request that this node forwards to `target`.
 
-    The ticket is countersigned for `target`, and added only if the method can use one. Raises Refused if the operator lacks
-    the required role, and `target` wouldn't check that itself.
+    The ticket is countersigned for `target`, and added only if the method can use one.
     """
     right = RIGHTS.get(method.name)
     if right is None or right.operator is None:
         return request
     params = cast("dict[str, object]", to_wire(request))
-    current = requester.get()
-    needed = right.operator(params)
-    if needed is None:
-        return request
-    if not checks_tickets(target.record):
-        current.require_for_others(needed)
-    if not current.knows_tickets:
+    if right.operator(params) is None:
         return request
 
-    ticket = current.ticket
+    ticket = requester.get().ticket
     if ticket is not None:
         countersignature = identity.sign(ticket.countersigned_data(target.id))
         ticket = msgspec.structs.replace(ticket, via_pub=identity.pub, countersignature=countersignature)

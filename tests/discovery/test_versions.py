@@ -41,8 +41,8 @@ def test_row_without_a_level_is_too_old() -> None:
 
 
 def test_release_is_too_old_by_its_number() -> None:
-    numbers = ("0.1.0", "0.6.3", "0.7.0", "0.10.0", "1.0.0")
-    assert [number for number in numbers if versions.is_too_old_release(number)] == ["0.1.0", "0.6.3"]
+    numbers = ("0.1.0", "0.7.3", "0.8.0", "0.10.0", "1.0.0")
+    assert [number for number in numbers if versions.is_too_old_release(number)] == ["0.1.0", "0.7.3"]
 
 
 def test_hosts_of_another_version_are_named_in_the_refusal() -> None:
@@ -68,3 +68,11 @@ def test_only_hosts_of_another_version_lose_new_secrets_by_a_removal(fields, get
     node = record(**fields)
     assert versions.may_get_new_secrets(node, after_removal=False)
     assert versions.may_get_new_secrets(node, after_removal=True) == gets_them_after_removal
+
+
+@pytest.mark.parametrize(
+    ("agent", "node", "expected"),
+    [(LEVEL, LEVEL, True), (LEVEL, LEVEL - 1, True), (LEVEL - 1, LEVEL - 1, True), (LEVEL - 1, LEVEL, False)],
+)
+def test_agent_of_the_previous_release_passes_access_only_to_its_own_version(agent, node, expected) -> None:
+    assert versions.passes_access_to({"level": agent}, {"level": node}) == expected

@@ -1,4 +1,4 @@
-"""Tests alerts and checks while agents of 0.7.0 and of this version run side by side."""
+"""Tests alerts and checks while agents of the latest release and of this version run side by side."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.fleet.alert_receiver import AlertReceiver
 from tests.fleet.harness import Agent, Fleet
 from tests.fleet.test_upgrade import released_agent, run_released_qd
 from tests.fleet.web_site import WebSite
-from tests.stored.releases import code_of
+from tests.stored.releases import LATEST_RELEASE, code_of
 from tests.waiting import wait_until
 from tui.client.all_nodes import first_frame
 
@@ -74,7 +74,7 @@ class MixedMesh:
 def test_mixed_mesh_notifies_once_and_obeys_the_other_version(
     fleet: Fleet, tmp_path: Path, is_first_old: bool
 ) -> None:
-    mesh = MixedMesh(fleet, code_of("0.7.0", tmp_path / "code"))
+    mesh = MixedMesh(fleet, code_of(LATEST_RELEASE, tmp_path / "code"))
     with WebSite() as site, AlertReceiver() as receiver:
         first = mesh.start("first", is_old=is_first_old)
         fleet.converged([first])

@@ -1,4 +1,4 @@
-"""Which operations a mesh refuses, and which still work, while a host of 0.7.0 waits for its upgrade."""
+"""Which operations a mesh refuses, and which still work, while a host of the latest release waits for its upgrade."""
 
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -7,12 +7,11 @@ from datetime import UTC, datetime
 import pytest
 
 from tests.fleet.test_upgrade import released_agent, run_released_qd
-from tests.stored.releases import code_of
+from tests.stored.releases import LATEST_RELEASE, code_of
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.fleet
 
-# With this key, 0.7.0 asks every node whether it can read the spec.
 SPEC = '[[host]]\nignore_services = ["noisy"]\n'
 WINDOW = """
 [[patch]]
@@ -30,7 +29,7 @@ run = ["sh", "-c", "cat >> {notified}; echo >> {notified}"]
 
 @pytest.fixture
 def code(tmp_path):
-    return code_of("0.7.0", tmp_path / "code")
+    return code_of(LATEST_RELEASE, tmp_path / "code")
 
 
 @pytest.fixture
@@ -55,18 +54,15 @@ def succeeds(done):
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-def test_specs_and_jobs_are_refused_until_the_other_version_is_gone(fleet, code, old, spec):
+def test_specs_and_jobs_are_refused_until_the_other_version_is_gone(fleet, old, spec):
     add_new_host(fleet, old)
     for line in (f"apply {spec} --yes --via new", "run --rolling new --yes --via new -- true"):
-        # The client of 0.7.0 doesn't know the rule, so this is the agent's refusal.
-        done = run_released_qd(code, fleet, *line.split())
+        done = fleet.qd(*line.split())
         assert done.returncode == 1
         assert "old runs another version" in done.stdout + done.stderr
     for line in ("cordon old", "uncordon old", "drain old", "resume old", "silence old --for 1h"):
         succeeds(fleet.qd(*line.split(), "--yes", "--via", "new"))
-    for line in ("ports old", "timers old", "service old/cron", "logs old:/var/log/dpkg.log"):
-        done = fleet.qd(*line.split(), "--via", "new")
-        assert done.returncode and "old runs another version" in done.stderr, line
+    succeeds(fleet.qd("ports", "old", "--via", "new"))
     old.stop()
     wait_until(lambda: fleet.qd("apply", str(spec), "--yes").returncode == 0, "the spec is accepted")
 
@@ -95,7 +91,7 @@ def test_running_job_is_paused_and_cancelled_but_not_resumed(fleet, code, old, t
             (job,) = wait_until(lambda: fleet.qd_json("jobs", "--via", "new"), "the new host knows the job")
             assert job["state"] == "running"
             succeeds(fleet.qd("jobs", "pause", job["id"], "--via", "new"))
-            resumed = run_released_qd(code, fleet, "jobs", "resume", job["id"], "--via", "new")
+            resumed = fleet.qd("jobs", "resume", job["id"], "--via", "new")
             assert "old runs another version" in resumed.stdout + resumed.stderr
             succeeds(fleet.qd("jobs", "cancel", job["id"], "--via", "new"))
         finally:
@@ -109,6 +105,6 @@ def test_blocked_patch_window_is_listed_by_both_versions_and_notifies(fleet, cod
     add_new_host(fleet, old)
     wait_until(lambda: notified.exists() and notified.read_text().endswith("\n"), "it notifies", 90)
     (line,) = notified.read_text().strip().splitlines()
-    assert "old runs another version" in line
+    assert "runs another version" in line
     for via in ("old", "new"):
         assert [job["missed"] for job in fleet.qd_json("jobs", "--via", via)] == [True]

@@ -1,4 +1,4 @@
-"""Tests membership, lock-outs and key rotation beside agents of 0.7.0, and beside agents that are too old."""
+"""Tests membership, lock-outs and key rotation beside agents of the latest release, and beside agents that are too old."""
 
 from __future__ import annotations
 
@@ -19,12 +19,13 @@ from tests.fleet.machines import (
     fingerprint,
     lock_out,
     members,
+    role_at,
     wait_for_host_cards,
     wait_for_members,
     wait_for_role,
 )
 from tests.fleet.theft import accepted_logins, assert_locked_out, mesh_keys
-from tests.stored.releases import argv, code_of, environment
+from tests.stored.releases import LATEST_RELEASE, argv, code_of, environment
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.fleet
@@ -39,7 +40,7 @@ runpy.run_module("agent.cli", run_name="__main__")
 
 @pytest.fixture(scope="module")
 def previous_code(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return code_of("0.7.0", tmp_path_factory.mktemp("previous") / "code")
+    return code_of(LATEST_RELEASE, tmp_path_factory.mktemp("previous") / "code")
 
 
 def restart_with(host: Machine, program: list[str], env: dict[str, str]) -> None:
@@ -80,14 +81,14 @@ def deaths(*agents: Agent) -> list[str]:
 def test_member_that_returns_too_old_is_dead_and_named_until_its_upgrade(
     site: Site, previous_code: Path
 ) -> None:
-    """A host of 0.7.0 admits that agent, and reports it as running."""
+    """A host of the latest release admits that agent, and reports it as running."""
     current, previous, returning = site.deploy(
         "web-1", "web-2", "web-3", flags=(*PATIENT, "--back-within", "10s")
     )
     run_previous(previous, previous_code)
     run_too_old(returning)
 
-    wait_until(lambda: "web-3" in members(previous.own), "0.7.0 admits web-3")
+    wait_until(lambda: "web-3" in members(previous.own), "web-2 admits web-3")
     current.own.wait("node.changed", node="web-3", to="dead")
     wait_until(
         lambda: "web-3 runs a version that is too old" in doctor(site, current), "the doctor names web-3"
@@ -109,7 +110,9 @@ def test_new_agent_that_is_too_old_is_named_also_by_a_host_that_it_never_reached
     assert members(seed.own) == members(other.own) == {"web-1", "web-2"}
 
 
-def test_new_host_that_only_0_7_0_admits_is_dead_for_this_version(site: Site, previous_code: Path) -> None:
+def test_new_host_that_only_the_previous_release_admits_is_dead_for_this_version(
+    site: Site, previous_code: Path
+) -> None:
     current, previous = site.deploy("web-1", "web-2")
     run_previous(previous, previous_code)
     start_too_old(site.enrol("web-3"), "--join", address(previous.own), "--back-within", "10s")
@@ -121,7 +124,25 @@ def test_new_host_that_only_0_7_0_admits_is_dead_for_this_version(site: Site, pr
     wait_until(lambda: states().get("web-3") == "dead", states)
 
 
-def test_key_rotation_reaches_0_7_0_until_a_revocation_and_then_waits_for_the_upgrade(
+@pytest.mark.parametrize("is_via_previous", [False, True], ids=["via-upgraded", "via-previous"])
+def test_changes_of_access_reach_both_versions(
+    site: Site, previous_code: Path, is_via_previous: bool
+) -> None:
+    current, previous = site.deploy("web-1", "web-2")
+    run_previous(previous, previous_code)
+    hosts = [current.own, previous.own]
+    wait_for_members(*hosts)
+    via = ("--via", address(previous.own if is_via_previous else current.own))
+    colleague = site.new_key("colleague")
+
+    site.desk.grant(colleague, "admin", *via)
+    wait_for_role(hosts, colleague, "admin")
+    site.desk.ok("operators", "revoke", fingerprint(colleague), "--yes", *via)
+
+    assert [role_at(host, colleague) for host in hosts] == [None, None]
+
+
+def test_key_rotation_reaches_the_previous_release_until_a_revocation_and_then_waits_for_the_upgrade(
     site: Site, previous_code: Path
 ) -> None:
     current, previous = site.deploy("web-1", "web-2")
@@ -156,7 +177,7 @@ def test_key_rotation_reaches_0_7_0_until_a_revocation_and_then_waits_for_the_up
     assert deaths(current.own, previous.own) == []
 
 
-def test_host_of_0_7_0_that_missed_a_rotation_after_a_revocation_gets_the_key_by_its_upgrade(
+def test_previous_release_that_missed_a_rotation_after_a_revocation_gets_the_key_by_its_upgrade(
     site: Site, previous_code: Path
 ) -> None:
     current, previous = site.deploy("web-1", "web-2")
@@ -178,7 +199,7 @@ def test_host_of_0_7_0_that_missed_a_rotation_after_a_revocation_gets_the_key_by
     wait_until(lambda: mesh_keys(previous) == mesh_keys(current), "the upgraded host has the new key")
 
 
-def test_lock_out_beside_0_7_0_expels_the_thief_and_replaces_the_key_after_the_upgrade(
+def test_lock_out_in_a_mixed_mesh_expels_the_thief_and_replaces_the_key_after_the_upgrade(
     site: Site, previous_code: Path
 ) -> None:
     current, previous, stolen = site.deploy("web-1", "web-2", "web-3")
@@ -201,7 +222,7 @@ def test_lock_out_beside_0_7_0_expels_the_thief_and_replaces_the_key_after_the_u
     by_previous_qd = subprocess.run(
         argv("tui.cli", *words), env=env, capture_output=True, text=True, timeout=180
     )
-    assert by_previous_qd.returncode != 0 and "is too old for that" in by_previous_qd.stderr
+    assert by_previous_qd.returncode != 0 and "web-1 runs another version" in by_previous_qd.stderr
     assert mesh_keys(current) == mesh_keys(previous) == keys
 
     upgrade(previous)
@@ -211,7 +232,7 @@ def test_lock_out_beside_0_7_0_expels_the_thief_and_replaces_the_key_after_the_u
     assert set(deaths(*remaining)) <= {"web-3"}
 
 
-@pytest.mark.parametrize("entry", ["web-1", "web-2"], ids=["via-upgraded", "via-0.7.0"])
+@pytest.mark.parametrize("entry", ["web-1", "web-2"], ids=["via-upgraded", "via-previous"])
 def test_lock_out_of_a_key_expels_its_host_from_both_versions(
     site: Site, previous_code: Path, entry: str
 ) -> None:
@@ -227,7 +248,7 @@ def test_lock_out_of_a_key_expels_its_host_from_both_versions(
     assert [accepted_logins(exposed, host.own) for host in (current, previous)] == [set(), set()]
 
 
-def test_lock_out_in_a_mesh_of_only_0_7_0_expels_the_thief_and_admits_no_copy(
+def test_lock_out_in_a_mesh_of_the_previous_release_expels_the_thief_and_admits_no_copy(
     site: Site, previous_code: Path
 ) -> None:
     *staying, stolen = site.deploy("web-1", "web-2", "web-3")
@@ -241,11 +262,12 @@ def test_lock_out_in_a_mesh_of_only_0_7_0_expels_the_thief_and_admits_no_copy(
 
     assert "web-1, web-2 run another version" in report["problems"][0]
     wait_for_members(*remaining)
-    # The mesh key is still valid, and 0.7.0 otherwise admits every node that has it.
+    # The mesh key is still valid.
     joins = [word for host in remaining for word in ("--join", address(host))]
     second = stolen.agent("second", *PATIENT, *joins)
     second.argv[:1] = argv("agent.cli")
     second.env = stolen.own.env
-    second.start().wait("node.state_changed", to="alive")
+    second.start().wait("node.ready")
+    wait_until(lambda: "second" in site.desk.ok("admit", "--via", address(remaining[0])), "it has called")
     assert [members(host) for host in remaining] == [{"web-1", "web-2"}] * 2
     assert [accepted_logins(stolen, host) for host in remaining] == [set(), set()]

@@ -21,7 +21,7 @@ from agent.protocol.lists.nodes import ListedNode
 from discovery.rpc import StreamMethod
 from discovery.text import clean
 from tests.fleet.test_upgrade import released_agent, run_released_qd
-from tests.stored.releases import code_of
+from tests.stored.releases import LATEST_RELEASE, code_of
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.fleet
@@ -81,7 +81,7 @@ async def check_rows(client):
             assert sent.items() <= msgspec.to_builtins(typed).items(), name
 
 
-@pytest.mark.parametrize("version", ["0.7.0", "today"])
+@pytest.mark.parametrize("version", [LATEST_RELEASE, "today"])
 def test_responses_have_the_declared_types(fleet, tmp_path, version):
     if version == "today":
         agent = fleet.agent("a").start()

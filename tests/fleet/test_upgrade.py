@@ -6,7 +6,7 @@ import json
 import shutil
 import signal
 import subprocess
-import sys
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
@@ -68,10 +68,9 @@ def replace_code(code: Path, agent: Agent) -> None:
     shutil.rmtree(old)
 
 
-def wait_until_archived(fleet: Fleet, code: Path) -> None:
+def wait_until_modules_are_copied(fleet: Fleet) -> None:
     """Waits until a released agent no longer needs its files."""
-    archive = f"agent/**/__pycache__/modules.{sys.implementation.cache_tag}"  # while it is written, its name is longer
-    wait_until(lambda: list(code.glob(archive)), "it has archived its modules")
+    wait_until(lambda: list(fleet.home.glob("state/*/*/code/agent")), "it has copied its modules")
     # An import that has found its file before that is deleted would fail. This is the last one of its start.
     wait_until(lambda: list(fleet.home.glob("state/*/host.state")), "it has looked for changes")
 
@@ -106,10 +105,8 @@ def test_both_versions_command_each_other(fleet: Fleet, tmp_path: Path, released
                 assert [row["result"] for row in json.loads(done.stdout)] == ["done"], done.stderr
             ran = qd("run", target, "--yes", "--via", via, "--", "sh", "-c", "echo $QD_NODE; exit 3")
             assert (ran.returncode, ran.stdout) == (1, f"{target}:\n  {target}\n{target}: exit 3\n")
-        refused = qd("copy", str(source), f"{target}:{tmp_path / target}", "--yes")
-        assert "(old_build)" in refused.stderr and not (tmp_path / target).exists()
-    assert fleet.qd("copy", str(source), f"new:{tmp_path / 'new'}", "--via", "old").returncode == 0
-    assert (tmp_path / "new").read_text() == "text"
+    assert fleet.qd("copy", str(source), f"old:{tmp_path / 'copied'}", "--via", "new").returncode == 0
+    assert (tmp_path / "copied").read_text() == "text"
 
 
 def test_spec_and_jobs_are_refused_until_the_other_version_is_gone(
@@ -169,11 +166,11 @@ def test_lists_have_the_same_rows_for_clients_and_agents_of_both_versions(
 def test_agent_whose_files_were_replaced_works_on_and_can_be_updated(
     fleet: Fleet, tmp_path: Path, released: Path
 ) -> None:
-    """Its modules have moved since. It imports them from its archive, and starts today's helper programs by name."""
+    """It imports its modules from its own copy, and starts today's helper programs by name."""
     code = shutil.copytree(released, tmp_path / "code", ignore=NO_ARCHIVE)
     agent = released_agent(fleet, "n1", code).start()
     agent.wait("node.ready")
-    wait_until_archived(fleet, code)
+    wait_until_modules_are_copied(fleet)
     build = fleet.rows(agent)["n1"]["build"]
     replace_code(code, agent)
 
@@ -194,9 +191,9 @@ def test_alerts_that_fire_during_an_upgrade_keep_their_ids_and_ring_once(
     def firing() -> dict[str, str]:
         return {row["id"]: row["title"] for row in fleet.qd_json("alerts") if row["state"] == "firing"}
 
-    def apply(spec: str) -> None:
+    def apply(spec: str, qd: Callable[..., subprocess.CompletedProcess[str]]) -> None:
         (tmp_path / "spec.toml").write_text(spec)
-        done = run_released_qd(released, fleet, "apply", str(tmp_path / "spec.toml"), "--yes")
+        done = qd("apply", str(tmp_path / "spec.toml"), "--yes")
         assert done.returncode == 0, done.stderr
 
     with AlertReceiver() as phone:
@@ -204,7 +201,7 @@ def test_alerts_that_fire_during_an_upgrade_keep_their_ids_and_ring_once(
         spec += f'[[check]]\nname = "port"\nurl = "tcp://127.0.0.1:{closed_port()}"\nevery = "2s"\n'
         for name in ("service failed", "check failed", "job failed"):
             spec += f'[[alert]]\nname = "{name}"\nfor = 1\nto = ["{phone.url}"]\n'
-        apply(spec)
+        apply(spec, partial(run_released_qd, released, fleet))
         run_released_qd(released, fleet, "run", "--yes", "--rolling", "--settle", "0", "a", "--", "false")
         wait_until(lambda: len(phone.received) == 3 and len(firing()) == 3, "all three ring", 120)
         before = firing()
@@ -214,26 +211,6 @@ def test_alerts_that_fire_during_an_upgrade_keep_their_ids_and_ring_once(
             assert fleet.qd("update", agent.name).returncode == 0
             wait_until(lambda a=agent, old=build: fleet.rows(a)[a.name]["build"] != old, "the new build", 120)
         wait_until(lambda: firing() == before, "the updates no longer mute them", 120)
-        apply(spec + '[[check]]\nname = "nightly"\nheartbeat = "5s"\ngrace = "1s"\n')
+        apply(spec + '[[check]]\nname = "nightly"\nheartbeat = "5s"\ngrace = "1s"\n', fleet.qd)
         later = phone.wait("nightly", timeout_s=120)
         assert phone.received[3:] == [later]
-
-
-@pytest.mark.parametrize("name", ["authorized_operators", "contacts/phone"])
-def test_update_is_refused_if_it_would_lose_a_file_in_utf_16(
-    fleet: Fleet, tmp_path: Path, released: Path, name: str
-) -> None:
-    code = shutil.copytree(released, tmp_path / "code", ignore=NO_ARCHIVE)
-    agent = released_agent(fleet, "n1", code).start()
-    wait_until_archived(fleet, code)
-    build = fleet.rows(agent)["n1"]["build"]
-    path = fleet.home / "config" / name
-    path.parent.mkdir(exist_ok=True)
-    path.write_text("# a comment\n", "utf-16")
-    replace_code(code, agent)
-
-    refused = fleet.qd("update", "n1")
-
-    assert refused.returncode == 1
-    assert f"{name}: not UTF-8" in refused.stdout + refused.stderr
-    assert fleet.rows(agent)["n1"]["build"] == build

@@ -1,6 +1,6 @@
 """Tests that a mesh which the latest release built keeps its members through an upgrade, and gains no others.
 
-Each machine has its own home and its own copy of the release. No test runs `qd deploy`, so no admission is signed at first.
+Each machine has its own home and its own copy of the release.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ pytestmark = pytest.mark.fleet
 
 CONTAINER_JOIN = """
 import sys
-from agent.process.home import Home
+from agent.system.home import Home
 from tui.container.start import ensure_joined
 ensure_joined(Home.open(), sys.argv[1])
 """
@@ -276,42 +276,3 @@ def test_earlier_lock_out_stays_and_the_host_that_missed_it_returns_by_invitatio
     wait_for_members(web.own, db.own, away.own)
     assert role_at(away.own, bob.key) is None
     assert accepted_logins(stolen, away.own) == set()
-
-
-OLD_SELECTORS = """
-[[daemon]]
-name = "nowhere"
-command = ["sleep", "600"]
-on = "kind=compute tag.zone=b"
-
-[[alert]]
-name = "everywhere"
-when = "fleet kind=compute,tag.zone=a"
-for = "0s"
-to = []
-"""
-
-
-def test_stored_spec_keeps_its_selection_until_the_next_apply(site: OldSite, tmp_path: Path) -> None:
-    desk = site.desk
-    desk.old_qd("init", "--mesh", MESH)
-    agent = desk.start_old("--tag", "zone=b", peers=[])
-    (spec := tmp_path / "fleet.toml").write_text(OLD_SELECTORS)
-    desk.old_qd("apply", str(spec), *via(agent))
-    desk.restart_with_new_code(agent)
-
-    def selected() -> tuple[bool, bool]:
-        alerts = [row for row in desk.qd_json("alerts", *via(agent)) if row["state"] == "firing"]
-        daemons = [row for row in desk.qd_json("daemons", *via(agent)) if row["node"]]
-        return any(row["name"] == "everywhere" for row in alerts), bool(daemons)
-
-    wait_until(lambda: selected() == (True, False), "the alert covers the host, and the daemon doesn't")
-    assert desk.qd_json("apply", "--show", *via(agent))["text"] == OLD_SELECTORS
-    previews = [desk.qd("apply", str(spec), "--dry-run", *via(agent)).stdout]
-    desk.ok("checks", "add", "own", f"tcp://127.0.0.1:{free_port()}", *via(agent))
-    previews.append(desk.qd("apply", str(spec), "--dry-run", *via(agent)).stdout)
-    for preview in previews:
-        assert "daemon nowhere" in preview and "alert everywhere: no host matches" in preview
-
-    desk.ok("apply", str(spec), *via(agent))
-    wait_until(lambda: selected() == (False, True), "the selectors mean both conditions")

@@ -23,7 +23,7 @@ from tests.stored.deployed import (
     DeployedMesh,
     open_deployed,
 )
-from tests.stored.releases import code_of
+from tests.stored.releases import LATEST_RELEASE, code_of
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.fleet
@@ -48,7 +48,7 @@ DISABLED = "operators.disabled"
 @pytest.fixture(scope="module")
 def previous(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Returns the code of the release from which a mesh can be upgraded one host at a time."""
-    return code_of("0.7.0", tmp_path_factory.mktemp("code"))
+    return code_of(LATEST_RELEASE, tmp_path_factory.mktemp("code"))
 
 
 def roles(mesh: DeployedMesh, host: str) -> dict[str, str]:
@@ -200,28 +200,16 @@ def test_file_that_cannot_be_replaced_is_a_failure_until_it_is_repaired(tmp_path
         wait_for_roles(mesh, "web-2", REPAIRED["from-desk"]["web-2"])
 
 
-def test_invitation_during_an_upgrade_needs_this_version_and_copies_no_key(
-    tmp_path: Path, previous: Path
-) -> None:
+def test_invitation_by_the_previous_release_copies_no_key(tmp_path: Path, previous: Path) -> None:
     with open_deployed("0.7.0", tmp_path, "from-first-host") as mesh, ExitStack() as stack:
         mesh.homes["new"] = tmp_path / "new"
         mesh.fleets["new"] = stack.enter_context(Fleet(mesh.homes["new"]))
 
         mesh.start("web-1", "web-2", code=previous)
-        old_token = mesh.qd("new", "join", invitation(mesh, "web-1", "web-1", previous))
-        old_inviter = mesh.qd("web-1", "invite", "--via", mesh.address("web-1"))
-        for refused in (old_token, old_inviter):
-            assert refused.returncode != 0 and "old_build" in refused.stderr, refused.stderr
-
-        mesh.start("web-1")
-        token = invitation(mesh, "web-1", "web-1")
-        assert mesh.qd("new", "join", token, code=previous).returncode != 0
-        assert not (mesh.homes["new"] / "config" / "meshes" / MESH / "mesh.key").exists()
-        joined = mesh.qd("new", "join", token)
+        joined = mesh.qd("new", "join", invitation(mesh, "web-1", "web-1", previous))
         assert joined.returncode == 0, joined.stderr
         assert COPIED_KEY not in mesh.operators_file("new").read_text()
 
-        mesh.start("web-2")
         mesh.start("new")
         done = mesh.qd("web-1", "cordon", "new", "--yes")
         assert done.returncode == 0, done.stderr

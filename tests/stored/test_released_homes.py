@@ -59,8 +59,8 @@ HERE = Path(__file__).parent
 RELEASED: dict[str, dict[str, Any]] = {
     version: json.loads((HERE / version / "surface.json").read_text()) for version in COMMITS
 }
-REMOVED_METHODS = {"dead_failures", "own_lock_out", "prove_mesh_key", "vouch"}
-"""Undocumented methods that 0.7.0 can do without."""
+REMOVED_METHODS = {"dead_failures", "invite", "own_lock_out", "prove_mesh_key", "reads_spec", "vouch"}
+"""Undocumented methods that the latest release doesn't call."""
 *OLDER, NEWEST = COMMITS
 ALL_BUT_NEWEST_ARE_SLOW = pytest.mark.parametrize(
     "opened",

@@ -1,4 +1,4 @@
-"""Tests of the modules that a running agent of 0.7.0 needs after its files were replaced, and of the SDK.
+"""Tests of the modules that a running agent of the latest release needs after its files were replaced, and of the SDK.
 
 Until its update, such an agent starts today's modules by name. The command lines and requests here are the released ones,
 written out, so that they don't follow a change of today's code. The released code decodes the answers.
@@ -17,7 +17,7 @@ import pytest
 
 from tests.fleet.alert_receiver import AlertReceiver
 from tests.fleet.harness import Fleet, closed_port
-from tests.stored.releases import ROOT, argv, code_of, environment
+from tests.stored.releases import LATEST_RELEASE, ROOT, argv, code_of, environment
 from tests.waiting import DEFAULT_WAIT_S, wait_until
 
 DECODER = """
@@ -126,7 +126,7 @@ def test_apprising_takes_the_delivered_targets(env: dict[str, str]) -> None:
 def test_apprising_tells_a_failure_in_its_last_line(env: dict[str, str], tmp_path: Path) -> None:
     errors = send(env, f"json://127.0.0.1:{closed_port()}", "send", status=1)
     decoder = [sys.executable, "-P", "-c", DECODER, "agent.alerts.records.send_attempt:SendFailure"]
-    released = environment(code_of("0.7.0", tmp_path / "code"), tmp_path)
+    released = environment(code_of(LATEST_RELEASE, tmp_path / "code"), tmp_path)
     failure = json.loads(run(decoder, released, last_line(errors)).stdout)
     assert failure["unreached"] and failure["never_connected"]
 

@@ -220,6 +220,7 @@ class CannedAgent:
             "role": "admin",
             "wall_ms": int(time.time() * 1000) + self.skew_ms,
             "nonce": "0" * 32,
+            "key": "",
         }
 
     async def _nodes(self, link: Link, params) -> Any:

@@ -40,7 +40,7 @@ from discovery.errors import QuarterdeckError, Refused, RemoteError, Unreachable
 from discovery.identity import Identity, id_text
 from discovery.links import Link, dial
 from discovery.rpc import Declaration, Empty, Method, Request, Response, StreamMethod
-from discovery.versions import is_too_old, other_version, require_one_version
+from discovery.versions import is_too_old, other_version
 
 logger = logging.getLogger(__name__)
 
@@ -455,11 +455,6 @@ class Client:
             if unknown_daemon is not None and error.code == "login":
                 # This login may read only the logs of daemons, so the first error is the relevant one.
                 error = unknown_daemon
-            if error.code == "unknown" and daemon[:1] == "/":
-                # Another version takes a path for a service's name.
-                require_one_version(
-                    row for row in (await self.nodes_response())["rows"] if node in (row["id"], row["name"])
-                )
             raise await self.with_suggestion(error, daemon, node) from error
 
     async def tail(self, chain: str, limit: int, follow: bool = False) -> AsyncGenerator[ChainRecord, None]:

@@ -26,7 +26,6 @@ from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError, Refused, Unreachable
 from discovery.identity import Identity
 from discovery.rpc import Empty
-from discovery.versions import other_version
 from discovery.wording import some_names
 from tui.client.dial.access_sync import exchange, login_fingerprints
 from tui.client.dial.stored_access import NodeRemoved, access_home
@@ -78,7 +77,7 @@ class Admissions:
         self._mesh = membership.mesh
         self._access = self._file().read()
         self._inherited: set[str] | None = None
-        """Ids of the members that nobody has signed for. None unless an agent with an access set responds."""
+        """Ids of the members that nobody has signed for. None unless an agent responds."""
         self._disagreeing: set[str] = set()
         """Names of the hosts whose records contradict this machine's, or each other."""
         self._keys: asyncio.Task[JoinBundle] | None = None
@@ -100,7 +99,7 @@ class Admissions:
 
     async def _refresh(self, suspects: Collection[str | None] = ()) -> None:
         """Fetches the access records and the members that predate them, but not from a non-member listed in `suspects`."""
-        while (client := await self.membership.upgraded_client()) is not None:
+        while (client := await self.membership.find()) is not None:
             try:
                 self._access = await verified_access(client)
                 self._inherited = {id_of(node.pub) for node in (await client.ask(MEMBERS, Empty())).inherited}
@@ -346,14 +345,12 @@ class Admissions:
                 plan.host.task.end("done")
 
     async def _sign(self, nodes: Sequence[Admitted]) -> None:
-        """Signs admissions, locally if no agent responds. Raises Refused `old_build` if only outdated agents respond."""
+        """Signs admissions, locally if no agent responds."""
         scope = self.membership.scope
-        if (client := await self.membership.upgraded_client()) is not None:
+        if (client := await self.membership.find()) is not None:
             # A new host inherits no members, so it would reject those that nobody has signed for.
             await admit_inherited(scope, client, besides={id_of(node.pub) for node in nodes})
             await admit_nodes(scope, client, nodes)
-        elif (old_client := await self.membership.find()) is not None:
-            raise Refused("old_build", other_version(old_client.name))
         else:
             await self._sign_offline("admit", admit_fields(nodes))
 
@@ -381,7 +378,7 @@ class Admissions:
         # Evaluate the records as the host will, starting from the first operators in `keys`.
         records = [*self._file().read().records, *self._access.records]
         access = AccessSet(self._mesh, keys.genesis).merged(records).access
-        client = await self.membership.upgraded_client()
+        client = await self.membership.find()
         if client is not None:
             agents_access = await verified_access(client)
             access, _ = await exchange(client, access.merged(agents_access.records).access)
@@ -395,7 +392,7 @@ class Admissions:
     async def _fetch_keys(self) -> JoinBundle:
         membership = self.membership
         scope = membership.scope
-        client = await membership.upgraded_client()
+        client = await membership.find()
         if client is not None:
             await verified_access(client)
             bundle = await fetch_join_bundle(scope, client)
@@ -404,24 +401,22 @@ class Admissions:
             with log_and_ignore(logger, "updating the local mesh keys", QuarterdeckError):
                 update_own_keys(scope.home, self._mesh, bundle)
         elif self._mesh in scope.home.meshes():
-            has_host = await membership.find() is not None
-            if not has_host:
-                replace_possibly_stolen_key(scope.home, self._mesh)
-            if not has_host and membership.failure is not None:
+            replace_possibly_stolen_key(scope.home, self._mesh)
+            if membership.failure is not None:
                 membership.is_apart = True
                 print_notice(
                     f"no host of {self._mesh} responds; new hosts get the keys on this machine, and find the others later"
                 )
             bundle = local_join_bundle(scope.home, self._mesh)
         else:
-            raise Refused("old_build", other_version((await membership.client()).name))
+            raise membership.failure or Unreachable(f"no node of {self._mesh} responds")
         seeds = dict.fromkeys([*read_seeds(scope.home, self._mesh)[: SEEDS_MAX // 2], *bundle.seeds])
         return msgspec.structs.replace(bundle, seeds=list(seeds)[:SEEDS_MAX])
 
     async def trusted_access(self) -> str:
         """Returns a `TrustedAccess` as JSON: the admins and access records for a read-only host that becomes a root host."""
         scope = self.membership.scope
-        client = await self.membership.upgraded_client()
+        client = await self.membership.find()
         if client is not None:
             # The host loses its own list of inherited members, which the read-only agent could write.
             await admit_inherited(scope, client)
@@ -437,16 +432,9 @@ class Admissions:
         """Ends the membership of the nodes with these ids. Returns a line for each problem."""
         scope = self.membership.scope
         try:
-            client = await self.membership.upgraded_client() if others_stay else None
+            client = await self.membership.find() if others_stay else None
             if client is not None:
                 return (await remove_nodes(client, await scope.signer(), nodes, scope.timeout_s)).problems
-            if others_stay and await self.membership.find() is not None:
-                # An upgraded host doesn't inherit a forgotten node, and this machine may lack the mesh's records.
-                print_notice(
-                    f"until the hosts of {self._mesh} are upgraded, a copy of its mesh key still works; "
-                    f"`qd rotate-key --retire 1s --mesh {self._mesh}` replaces it"
-                )
-                return []
             await self._sign_offline("remove", remove_fields(nodes))
             if others_stay:
                 raise Unreachable(

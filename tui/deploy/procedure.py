@@ -94,10 +94,6 @@ async def install(plans: Sequence[PlannedHost], admissions: Admissions) -> list[
                 _skip(plan.host, failed[0])
     elif others:
         await membership.require_usable()
-        # Only an upgraded host can admit another one.
-        if await membership.upgraded_client() is None and any(plan.changes_release for plan in others):
-            running += await _install_one_by_one([plan for plan in others if not plan.joins], admissions)
-            others = [plan for plan in others if plan.joins]
         running += await _install_one_by_one(others, admissions)
     running.sort(key=lambda each: plans.index(each.plan))
     if running:

@@ -4,21 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
 
 from agent.chain.admin.access_record import AccessRecord
 from agent.chain.admin.access_set import AccessSet
 from agent.protocol.api.access import SPREAD_ACCESS, LaggingHost, SpreadRequest
-from agent.protocol.lists.listing import Query
-from agent.protocol.lists.nodes import ListedNode
-from agent.protocol.lists.operators import OPERATORS
 from agent.protocol.ops.access_args import REMOVED_MAX
 from discovery.errors import LocalError, QuarterdeckError, Refused, Unreachable
-from discovery.versions import other_version, runs_this_version
+from discovery.versions import passes_access_to
 from tui.client.client import Client
-from tui.client.dial.access_sync import AccessSync, exchange, fetch_access, has_access_set
+from tui.client.dial.access_sync import AccessSync, exchange, fetch_access
 from tui.client.dial.verified_client import access_sync_of
 from tui.keys.known_hosts import KnownHost
 from tui.keys.signers import Fields, Signer
@@ -29,8 +25,6 @@ from tui.ops.sender import OpSender
 logger = logging.getLogger(__name__)
 
 SPREAD_TIMEOUT_S = 30.0
-CHAIN_LAG_S = 3.0
-"""Time in which a host without an access set has to get a revocation through the admin chain."""
 POLL_EVERY_S = 0.2
 LOGINS_AT_ONCE = 16
 
@@ -67,8 +61,7 @@ async def send_access_op(
     result = await sender.act(verb, client.id, fields, timeout_s)
     logger.debug("%s: %s (%s)", verb, result["result"], result["code"])
     sync = access_sync_of(client)
-    # Without the agent's older records, a stored revocation would make this machine refuse them after the upgrade.
-    if result["result"] in SUCCESS_RESULTS and sender.last_op and sync and has_access_set(client):
+    if result["result"] in SUCCESS_RESULTS and sender.last_op and sync:
         try:
             await sync.store_own(AccessRecord(sender.last_op.message, sender.last_op.signature))
         except LocalError as error:
@@ -91,9 +84,7 @@ async def send_removal(
     stolen: Collection[str] = (),
     invitations: Collection[str] = (),
 ) -> None:
-    """Sends the ops that remove nodes and invitations. Raises Refused `old_build` if the agent is too old for them."""
-    if not has_access_set(client):
-        raise Refused("old_build", other_version(client.name))
+    """Sends the ops that remove nodes and invitations."""
     for fields in remove_fields(nodes, stolen, invitations):
         require_done(await send_access_op(client, signer, "remove", fields, timeout_s), "removing nodes")
 
@@ -117,12 +108,11 @@ async def remove_nodes(client: Client, signer: Signer, nodes: Collection[str], t
     return await spread(client)
 
 
-async def spread(client: Client, revoked: Collection[str] = (), *, is_own_key: bool = False) -> Spread:
+async def spread(client: Client, *, is_own_key: bool = False) -> Spread:
     """Delivers all revocations and removals to every host that responds. Returns the hosts that still lack them.
 
-    The agent sends them to its peers, and this machine to the known hosts that the agent can't reach. Hosts of older
-    versions are checked for the keys in `revoked` instead. `is_own_key` means that the operator's key is one of those, so
-    a refused login proves that a host has the revocation.
+    The agent sends them to its peers, and this machine to the known hosts that the agent can't reach. `is_own_key`
+    means that the operator's key was revoked, so a refused login proves that a host has the revocation.
     """
     client = client.for_mesh(client.mesh)
     sync = access_sync_of(client)
@@ -131,16 +121,14 @@ async def spread(client: Client, revoked: Collection[str] = (), *, is_own_key: b
     access = sync.access if sync else None
     try:
         running = [row for row in await client.nodes(client.mesh) if row.is_up]
-        if has_access_set(client):
-            # This machine's set lacks the change if its list of the first operators is outdated.
-            access = await fetch_access(client)
-            response = await client.call(SPREAD_ACCESS, SpreadRequest(access.removal_ids), SPREAD_TIMEOUT_S)
-            result.lagging = {host.id: host for host in response.lagging}
-        on_chain = [row for row in running if not (has_access_set(client) and runs_this_version(row.data))]
-        if on_chain:
-            for row in on_chain:
-                result.lagging.pop(row.id, None)
-            result.lagging |= await _lagging_on_chain(client, on_chain, revoked)
+        # This machine's set lacks the change if its list of the first operators is outdated.
+        access = await fetch_access(client)
+        response = await client.call(SPREAD_ACCESS, SpreadRequest(access.removal_ids), SPREAD_TIMEOUT_S)
+        result.lagging = {host.id: host for host in response.lagging}
+        for row in running:
+            if row.is_host and not passes_access_to(client.hello, row.data):
+                problem = f"{client.name} runs another version, and doesn't pass it on"
+                result.lagging[row.id] = LaggingHost(row.id, row.name, True, problem)
         reached = {row.id for row in running} - result.lagging.keys()
     except QuarterdeckError as error:
         if not is_own_key:
@@ -154,7 +142,7 @@ async def spread(client: Client, revoked: Collection[str] = (), *, is_own_key: b
     async def take_to(host: KnownHost) -> None:
         try:
             async with slots:
-                await _deliver(sync, host, access, revoked)
+                await _deliver(sync, host, access)
         except Unreachable as error:
             result.lagging.setdefault(host.id, LaggingHost(host.id, host.name, False, str(error)))
             return
@@ -171,36 +159,13 @@ async def spread(client: Client, revoked: Collection[str] = (), *, is_own_key: b
     return result
 
 
-async def _lagging_on_chain(
-    client: Client, nodes: Sequence[ListedNode], revoked: Collection[str]
-) -> dict[str, LaggingHost]:
-    """Waits for hosts of older versions to get the revocations from the replicated admin log. Returns those that don't."""
-    query = Query(mesh=client.mesh, all=True)
-    deadline = time.monotonic() + CHAIN_LAG_S
-    while True:
-        listing = await client.fetch(OPERATORS, query)
-        accepting = {key.node_id for key in listing.rows if key.fingerprint in revoked and not key.revoked}
-        if accepting.isdisjoint(node.id for node in nodes) or time.monotonic() >= deadline:
-            break
-        await asyncio.sleep(POLL_EVERY_S)
-    return {
-        node.id: LaggingHost(node.id, node.name, node.id in accepting, "it runs another version")
-        for node in nodes
-        if node.id in accepting or node.name in listing.missing.silent
-    }
-
-
-async def _deliver(sync: AccessSync, host: KnownHost, access: AccessSet, revoked: Collection[str]) -> None:
+async def _deliver(sync: AccessSync, host: KnownHost, access: AccessSet) -> None:
     """Logs in to a host and sends it the access records. Raises Unreachable, or Refused if the host doesn't store them."""
     _, client = await sync.log_in_to_one_of([host])
     if isinstance(client, Refused):
         raise client
     async with client:
-        if has_access_set(client):
-            _, refused_ids = await exchange(client, access)
-            if not refused_ids.isdisjoint(access.removal_ids):
-                raise Refused("not_kept", "it refuses the records, or can't write them")
-            return
-        keys = (await client.fetch(OPERATORS)).rows
-        if not {key.fingerprint for key in keys if key.revoked}.issuperset(revoked):
-            raise Refused("old_build", "it runs another version, and only its peers can tell it")
+        await client.require_supported("upgrade it")
+        _, refused_ids = await exchange(client, access)
+        if not refused_ids.isdisjoint(access.removal_ids):
+            raise Refused("not_kept", "it refuses the records, or can't write them")

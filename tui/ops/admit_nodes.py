@@ -21,12 +21,12 @@ from discovery.error_log import log_and_ignore
 from discovery.errors import LocalError, QuarterdeckError, Refused, Unreachable
 from discovery.identity import id_text, node_id
 from discovery.rpc import Empty
-from discovery.versions import other_version, runs_this_version
+from discovery.versions import is_too_old
 from discovery.wording import some_names
 from tui.client import attach
 from tui.client.all_nodes import list_all_nodes
 from tui.client.client import Client
-from tui.client.dial.access_sync import AccessSync, has_access_set
+from tui.client.dial.access_sync import AccessSync
 from tui.client.dial.verified_client import access_sync_of
 from tui.keys.known_hosts import KnownHost, KnownHosts
 from tui.ops.access_change import POLL_EVERY_S, require_done, send_access_op
@@ -43,25 +43,11 @@ def id_of(pub: bytes) -> str:
     return id_text(node_id(pub))
 
 
-async def attach_upgraded(scope: Scope) -> Client:
-    """Connects to an agent that can store admissions. Raises Refused `old_build` if none runs."""
-    client = await scope.attach()
-    if has_access_set(client):
-        return client
-    async with client:
-        rows = [] if scope.via else await client.nodes(client.mesh)
-    for row in rows:
-        if row.is_up and row.is_host and runs_this_version(row.data):
-            with log_and_ignore(logger, "connecting to an upgraded host", QuarterdeckError):
-                return await replace(scope, via=row.name, mesh=client.mesh).attach()
-    raise Refused("old_build", other_version(client.name))
-
-
 async def verified_access(client: Client) -> AccessSet:
-    """Returns the mesh's current signed access records. Raises Refused `unverified` or `old_build`."""
-    access = await client.verify_agent(print_notice) if has_access_set(client) else None
+    """Returns the mesh's current signed access records. Raises Refused `unverified`."""
+    access = await client.verify_agent(print_notice)
     if access is None:
-        raise Refused("old_build", other_version(client.name))
+        raise Refused("unverified", "changes of membership don't work over ssh; run this on your own machine")
     return access
 
 
@@ -192,7 +178,7 @@ async def _members_at(sync: AccessSync, host: KnownHost) -> set[tuple[str, str]]
         if isinstance(client, Refused):
             return None
         async with client:
-            if has_access_set(client):
+            if not is_too_old(client.hello):
                 return {
                     (id_of(node.pub), node.name) for node in (await client.ask(MEMBERS, Empty())).inherited
                 }

@@ -17,7 +17,7 @@ from agent.text.formatting import date
 from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError
 from tui.client.client import Client
-from tui.client.dial.access_sync import fetch_access, has_access_set
+from tui.client.dial.access_sync import fetch_access
 from tui.ops.admit_nodes import never_with_secrets
 from tui.ops.revocation import access_in_other_meshes
 from tui.ops.scope import Scope
@@ -76,7 +76,7 @@ async def exposed_secrets(client: Client, theft: Theft, plan: TheftPlan) -> list
     query = Query(mesh=client.mesh)
     names = [secret.name for secret in (await client.fetch(SECRETS, query)).rows]
     nodes = {*theft.hosts, *(node.id for node in (*plan.left_out, *plan.at_risk))}
-    if plan.had_admin_key or not nodes or not has_access_set(client):
+    if plan.had_admin_key or not nodes:
         return names
     members = never_with_secrets(await fetch_access(client))
     if not nodes <= members.keys():

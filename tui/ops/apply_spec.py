@@ -176,7 +176,7 @@ async def read_current(target: SpecTarget, timeout_s: float) -> CurrentSpec:
         at_ms = None if response["at_ms"] is None else int(response["at_ms"])
         keeps = _names_by_node(response.get("keeps"))
         running = _names_by_node(response.get("running"))
-        without_secrets = set(response.get("without_secrets") or ())
+        without_secrets = set(response["without_secrets"])
         stopped = {
             str(name): {int(node, 16): str(by) for node, by in nodes.items()}
             for name, nodes in (response.get("stopped") or {}).items()
@@ -190,7 +190,7 @@ async def read_current(target: SpecTarget, timeout_s: float) -> CurrentSpec:
     content = response.get("content")
     if isinstance(content, bytes):
         stored_text = content.decode("utf-8", "replace")
-        text = pin_selectors(stored_text) if response.get("has_old_selectors", True) else stored_text
+        text = pin_selectors(stored_text) if response["has_old_selectors"] else stored_text
         try:
             spec = read_spec(text, already_applied=True)
         except LocalError as error:

@@ -8,7 +8,6 @@ from dataclasses import dataclass, field
 
 from agent.protocol.api.commands import CopiedFile, ExecItem
 from agent.system.home import Home
-from discovery.versions import other_version, runs_this_version
 from tui.keys.signers import Fields, Signer
 from tui.model.ops.rolling_state import NOT_TRIED, not_tried_text
 from tui.ops.copy_source import CopySource
@@ -69,9 +68,6 @@ class Copier:
     async def _send(self, verb: str, host: HostCopy) -> ExecResult:
         target = host.target
         source = self.source
-        if target.row and target.row.is_up and not runs_this_version(target.row.data):
-            host.outcome = _refused("old_build", other_version(target.name))
-            return host.outcome
 
         async def on_item(item: ExecItem) -> None:
             if "done" in item:

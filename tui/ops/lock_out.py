@@ -28,7 +28,7 @@ from discovery.rpc import Empty
 from discovery.sshkey import blob_of
 from tui.client.all_nodes import list_all_nodes
 from tui.client.client import Client
-from tui.client.dial.access_sync import AccessSync, fetch_access, has_access_set
+from tui.client.dial.access_sync import AccessSync, fetch_access
 from tui.client.dial.any_host import attach_any
 from tui.client.dial.stored_access import Origin
 from tui.client.dial.verified_client import access_sync_of
@@ -163,16 +163,14 @@ class LockOutSession:
         nodes = await list_all_nodes(client, client.mesh)
         more = listing.more
         state = sync.access.state
-        claimed_keys = more.get("own_keys", {})
         return MeshView(
             nodes,
             listing.rows,
             state,
-            claimed_keys,
-            # An agent of another version knows only the current reports.
-            first_keys=more.get("first_keys", claimed_keys),
+            more.get("own_keys", {}),
+            first_keys=more.get("first_keys", {}),
             forgotten={**more.get("forgotten", {}), **state.removed_names},
-            stolen=state.stolen if has_access_set(client) else more.get("stolen", ()),
+            stolen=state.stolen,
         )
 
     async def stored_times(self, since_ms: int) -> dict[str, int]:
@@ -182,8 +180,6 @@ class LockOutSession:
         A second host's times count too, if they show that the connected host was admitted after `since_ms`.
         """
         client = await self.client()
-        if not has_access_set(client):
-            return {}
         sync = self._sync(client)
         sources = [(await fetch_access(client)).stored_times(), sync.access.stored_times()]
         with log_and_ignore(logger, "asking a second host", QuarterdeckError):
@@ -291,8 +287,6 @@ class LockOutSession:
         A deploy from this machine would otherwise give them their roles back.
         """
         client = await self.client()
-        if not has_access_set(client):
-            return
         keys = (await client.fetch(OPERATORS, Query(mesh=client.mesh))).rows
         for key in thiefs_keys(theft, keys, await self.signer_keys()):
             if key.fingerprint in self._sync(client).access.state.roster:
@@ -302,8 +296,6 @@ class LockOutSession:
     async def void_unseen_records(self, theft: Theft) -> None:
         """Invalidates the access records that the thief signed, but that only other hosts have, such as a cut-off one."""
         client = await self.client()
-        if not has_access_set(client):
-            return
         access = await fetch_access(client)
         rows = (await client.fetch(OPERATORS, Query(mesh=client.mesh))).rows
         keys = {key.fingerprint for key in thiefs_keys(theft, rows, await self.signer_keys())}
@@ -317,16 +309,10 @@ class LockOutSession:
     async def remove(
         self, nodes: Collection[str], stolen: Collection[str] = (), invitations: Collection[str] = ()
     ) -> None:
-        """Removes nodes and invitations from the mesh. Does nothing if the agent is too old for the `remove` op."""
+        """Removes nodes and invitations from the mesh."""
         signer = await self.signer()
         client = await self.client()
-        if has_access_set(client):
-            await send_removal(client, signer, self.scope.timeout_s, nodes, stolen, invitations)
-
-    async def expel_from_other_versions(self, staying: Collection[str], stolen: Collection[str]) -> None:
-        """Sends the `lock_out` op, because hosts of older versions enforce no other kind of removal."""
-        fields = {"hosts": sorted(staying), "stolen": sorted(stolen)}
-        require_done(await self._send("lock_out", fields), "locking out")
+        await send_removal(client, signer, self.scope.timeout_s, nodes, stolen, invitations)
 
     async def replace_mesh_key(self) -> None:
         """Rotates the key that encrypts gossip, and waits until the old one has expired."""

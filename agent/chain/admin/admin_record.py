@@ -59,7 +59,8 @@ def op_body(
             raise Refused("too_large", f"a spec of {len(content)} bytes; at most {CONTENT_MAX_BYTES}")
         body["content"] = content
     if content is not None or op.verb == "silence" or VERBS[op.verb].changes_access:
-        # The migrations need it to tell what a filter meant, and which records the access set lacks.
+        # The migrations need it to tell what a filter meant. Without it, the previous release
+        # would also import a change of access from the chain.
         body["level"] = LEVEL
     return body
 

@@ -1,6 +1,6 @@
 """The genesis of a mesh: the operators with which its admin chain starts. Pure.
 
-The text has lines of `authorized_keys`. The previous release added two kinds of lines on an operator's machine:
+The text has lines of `authorized_keys`. An earlier release added two kinds of lines on an operator's machine:
 
     #qd-revoked JSON        a revocation
     #qd-admin LINE          the admin who revoked one of the first keys

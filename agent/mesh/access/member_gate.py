@@ -38,7 +38,7 @@ class MemberGate:
     ask: Callable[[int], None]
     """Requests the access records of the member with this id."""
     recognise: Callable[[Record], None]
-    """Makes a node of an earlier release a member, if it qualifies."""
+    """Makes a node a member if it was one before admissions were signed."""
 
     def __post_init__(self) -> None:
         self._swim = self.pool.swim

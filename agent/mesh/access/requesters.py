@@ -41,7 +41,6 @@ class Requesters:
         found = Requester(
             role=OBSERVE if login.kind in FORWARDERS else role_of(login),
             mesh_role=self._mesh_role(login.key_line, link) if login.kind == OP else OBSERVE,
-            knows_tickets=KEY in params,
         )
         if params.get(KEY) is None:
             return found

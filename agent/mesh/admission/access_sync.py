@@ -16,6 +16,7 @@ from functools import partial
 
 from agent.chain.admin.access_record import AccessRecord
 from agent.chain.admin.access_set import AccessSet, Merge, Offer
+from agent.chain.replication.feed_reader import StoredRecord
 from agent.mesh.admission.access_exchange import Exchange, exchange_access, first_page, to_wire_records
 from agent.mesh.admission.catch_up import CatchUp
 from agent.mesh.admission.node_access import NodeAccess
@@ -29,13 +30,14 @@ from agent.protocol.api.access import (
     SpreadRequest,
     SpreadResponse,
 )
+from agent.protocol.ops.message import VERBS
 from agent.protocol.rights import ADMIN, KNOCK, OP
 from agent.system.runtime.event_log import wall_ms
 from agent.system.runtime.tasks import PEER_ERRORS, Tasks
 from discovery import versions
 from discovery.bounded_dict import BoundedDict
 from discovery.errors import QuarterdeckError
-from discovery.identity import id_text
+from discovery.identity import id_text, node_id
 from discovery.links import Handler, Link
 from discovery.member import Member
 from discovery.rpc import Call
@@ -86,8 +88,7 @@ class AccessSync:
 
     def spread(self, count: int = FANOUT) -> list[asyncio.Task[object]]:
         """Starts syncing the access records with up to `count` random members."""
-        present = self.swim.present.values()
-        members = [member for member in present if versions.has_access_set(member.record)]
+        members = list(self.swim.present.values())
         chosen = random.sample(members, min(count, len(members)))
         return [self._tasks.spawn(self._exchange_with(member)) for member in chosen]
 
@@ -96,9 +97,21 @@ class AccessSync:
         member = self.swim.present.get(node)
         now = time.monotonic()
         is_due = now - self._asked_at.get(node, -ASK_SPACING_S) >= ASK_SPACING_S
-        if member is not None and versions.has_access_set(member.record) and is_due:
+        if member is not None and is_due:
             self._asked_at[node] = now
             self._tasks.spawn(self._exchange_with(member))
+
+    def ask_writer(self, stored: StoredRecord) -> None:
+        """Starts syncing with a node of another version that has committed a change of access to the admin chain.
+
+        The previous release sends its new access records only to nodes of its own version.
+        """
+        writer = self.swim.present.get(node_id(stored.writer))
+        if writer is None or versions.runs_this_version(writer.record):
+            return
+        verb = VERBS.get(str((stored.record.body or {}).get("verb")))
+        if verb is not None and verb.changes_access:
+            self._tasks.spawn(self._exchange_with(writer))
 
     def sync_note(self) -> bytes:
         return self.own.access.digest
@@ -123,8 +136,8 @@ class AccessSync:
             return False
         removals = self.own.access.removal_ids
         member = self.swim.present.get(node)
-        if member is not None and not versions.has_access_set(member.record):
-            return versions.may_get_new_secrets(member.record, after_removal=bool(removals))
+        if member and not versions.may_get_new_secrets(member.record, after_removal=bool(removals)):
+            return False
         if self._confirmed.get(node, frozenset()).issuperset(removals):
             return True
         self.ask(node)
@@ -252,8 +265,6 @@ class AccessSync:
     async def _confirm(self, member: Member, ids: Collection[bytes]) -> LaggingHost | None:
         """Syncs with a member. Returns None if it has then stored the access records `ids`, and otherwise the reason."""
         lagging = partial(LaggingHost, id_text(member.id), member.record.name)
-        if not versions.has_access_set(member.record):
-            return None  # It gets revocations through the admin chain.
         exchange = await self._exchange_with(member)
         if isinstance(exchange, QuarterdeckError):
             return lagging(False, str(exchange))

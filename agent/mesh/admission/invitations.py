@@ -23,7 +23,6 @@ from agent.protocol.api.admission import (
     ADDRS_MAX,
     ADMISSION,
     GENERATIONS_PER_ROTATION,
-    INVITE,
     INVITER,
     JOIN,
     JOIN_KEYS,
@@ -42,7 +41,6 @@ from discovery.errors import Refused
 from discovery.member import Addr, addr_text
 from discovery.rpc import Empty
 from discovery.sshkey import blob_of, pub_fingerprint
-from discovery.versions import refuse_old_qd
 from discovery.wording import span_text
 
 if TYPE_CHECKING:
@@ -96,7 +94,6 @@ class Invitations:
 
     def methods(self) -> dict[str, Handler]:
         return {
-            **INVITE.serve(refuse_old_qd),
             **INVITER.serve(self._describe_inviter),
             **ADMISSION.serve(self._preview),
             **JOIN.serve(self._redeem),
@@ -123,8 +120,6 @@ class Invitations:
 
     async def _redeem(self, link: Link, request: JoinRequest) -> JoinBundle:
         """Admits the calling host with its invitation, and returns the keys and addresses that it needs to join."""
-        if not request.message:
-            refuse_old_qd()
         invitation = self._invitation_of(link)
         record = AccessRecord(request.message, request.signature)
         args = read_entry(record, self.store.own.access.mesh).op.args

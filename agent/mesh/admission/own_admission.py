@@ -62,17 +62,16 @@ def own_records(context: NodeContext, access: AccessSet) -> list[AccessRecord]:
     identity = context.identity
     if any(invitation.joined == identity.pub for invitation in access.state.invitations.values()):
         return [signed_record(identity, "claim_name", context.mesh, {"name": context.name}, wall_ms())]
-    return folder_admission(context, access, identity.pub, context.name, context.settings.kind)
+    return _folder_admission(context, access)
 
 
-def folder_admission(
-    context: NodeContext, access: AccessSet, pub: bytes, name: str, kind: str
-) -> list[AccessRecord]:
-    """Returns a record that admits the node `pub`, signed with this machine's operator key; empty if that is no admin's."""
+def _folder_admission(context: NodeContext, access: AccessSet) -> list[AccessRecord]:
+    """Returns a record that admits this node, signed with this machine's operator key; empty if that is no admin's."""
     key_file = context.home.operator_key_file
     if access.is_admin(key_fingerprint(key_file) or "", wall_ms()):
         with log_and_ignore(logger, "reading the operator key", LocalError):
             key = read_identity(key_file, "operator key")
-            nodes = [{"pub": pub, "name": name, "secrets": kind != "console"}]
+            has_secrets = context.settings.kind != "console"
+            nodes = [{"pub": context.identity.pub, "name": context.name, "secrets": has_secrets}]
             return [signed_record(key, "admit", context.mesh, {"nodes": nodes}, wall_ms())]
     return []

@@ -36,7 +36,6 @@ from agent.text.masking import Source, mask_last_line
 from discovery.errors import Refused
 from discovery.lifecycle import State
 from discovery.text import clean
-from discovery.versions import refuse_old_qd
 from discovery.wording import counted
 
 logger = logging.getLogger(__name__)
@@ -98,7 +97,7 @@ class NodeHandlers:
             "tag": Handler(lambda op, by: self.tags.change(op), self.tags.check),
             "rotate_key": Handler(self._rotate_key),
             "lock_out": Handler(check=self._check_lock_out),
-            "finish_lock_out": Handler(check=refuse_old_qd),
+            "finish_lock_out": Handler(check=self._refuse_retired),
         }
 
     def _check(self, op: Op) -> None:
@@ -131,6 +130,11 @@ class NodeHandlers:
     async def _rotate_key(self, op: Op, by: str) -> ApplyResult:
         reason = await self.keys.rotate(op.args_as(Retire).retire_ms, by, op.op_id)
         return ApplyResult("accepted", self.engine.loop.life.state.word, reason)
+
+    @staticmethod
+    def _refuse_retired(op: Op) -> None:
+        """Refuses a verb that exists only in the records of earlier releases."""
+        raise Refused("unknown_op", f"{op.verb} is no longer an operation")
 
     def _check_lock_out(self, op: Op) -> None:
         args = op.args_as(LockOutArgs)

@@ -44,10 +44,10 @@ class Inviter(msgspec.Struct, frozen=True):
 
 
 class JoinRequest(msgspec.Struct, frozen=True):
-    """A new host's request to join, with a signed `join` record. A `qd` of the previous release sends no record."""
+    """A new host's request to join, with a signed `join` record."""
 
-    message: bytes = b""
-    signature: str = ""
+    message: bytes
+    signature: str
 
 
 class PageRequest(msgspec.Struct, frozen=True):
@@ -118,8 +118,6 @@ JOIN_KEYS = Method("join_keys", Empty, JoinBundle)
 """Returns the keys for a new host to an admin of the mesh."""
 INVITER = Method("inviter", Empty, Inviter)
 """Returns this node's part of a token. Refuses if the node can't take another invitation."""
-INVITE = Method("invite", Empty, Empty)
-"""Tells a `qd` of the previous release that it is too old."""
 KEYS = Method("keys", Empty, KeysResponse)
 """Returns the progress of the key rotation, as this node knows it."""
 OWN_KEPT_OUT = Method("own_kept_out", Empty, KeptOutNodes)

@@ -26,10 +26,10 @@ class Hello(AgentIdentity):
     nonce: str
     """A nonce for the caller's first op on this agent."""
     wall_ms: int
-    key: NotRequired[str]
+    key: str
     """Fingerprint of the caller's key."""
     access: NotRequired[bytes]
-    """Digest of the agent's access set."""
+    """Digest of the agent's access set. An agent that is too old for this version has none."""
 
 
 HELLO = Method("hello", Empty, Hello)

@@ -56,10 +56,10 @@ class SpecResponse(TypedDict):
     wall_ms: int
     mesh: str
     name: str
-    without_secrets: NotRequired[list[str]]
+    without_secrets: list[str]
     """Ids of the nodes that were admitted without the right `secrets`."""
-    has_old_selectors: NotRequired[bool]
-    """True or missing if `content` needs `pin_selectors` before it is parsed or edited."""
+    has_old_selectors: bool
+    """True if `content` needs `pin_selectors` before it is parsed or edited."""
 
 
 class SpecTextRequest(TypedDict):
@@ -71,14 +71,7 @@ class SpecContent(TypedDict):
     content: bytes
 
 
-class ReadsSpecResponse(TypedDict):
-    why: str | None
-    """The parser's error, or None if the node can read the spec."""
-
-
 SPEC = Method("spec", SpecRequest, SpecResponse)
 """Returns a mesh's active spec."""
 SPEC_TEXT = Method("spec_text", SpecTextRequest, SpecContent)
 """Returns a spec file exactly as it was applied."""
-READS_SPEC = Method("reads_spec", SpecContent, ReadsSpecResponse)
-"""Checks that the called node can parse a spec. The previous release calls this before it commits `qd confirm`."""

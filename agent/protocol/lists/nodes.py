@@ -128,7 +128,7 @@ class ListedNode(Listed, frozen=True, kw_only=True):
 
     away: Annotated[bool, Doc("true if the node left or died, and hasn't returned (see `--all`)")] = False
     workstation: Annotated[bool | None, Doc("true for an operator's own machine")] = None
-    level: Annotated[int | None, Doc("the agent's feature level, such as 8 for 0.8.0")] = None
+    level: Annotated[int | None, Doc("the agent's feature level, such as 9 for 0.9.0")] = None
     max_role: Annotated[str | None, Doc("the highest role that the host allows")] = None
     restriction: Annotated[
         str | None,

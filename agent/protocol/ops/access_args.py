@@ -98,7 +98,7 @@ class ClaimName(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class LockOutArgs(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Arguments for removing stolen nodes from the mesh, in the format that the previous release understands."""
+    """Arguments for removing stolen nodes from the mesh. The previous release sends them during an upgrade."""
 
     hosts: Annotated[tuple[NodeId, ...], Meta(min_length=1, max_length=HOSTS_MAX)]
     """The hosts that stay."""

@@ -13,7 +13,7 @@ from agent.chain.admin.admin_rules import SPECS_MAX
 from agent.chain.admin.admin_state import Spec
 from agent.context.node_context import NodeContext
 from agent.operations.node_chains import NodeChains
-from agent.protocol.api.specs import ReadsSpecResponse, SpecContent, SpecTextRequest
+from agent.protocol.api.specs import SpecContent, SpecTextRequest
 from agent.protocol.lists.listing import Listing, Query
 from agent.protocol.lists.specs import ListedSpec
 from agent.protocol.ops.message import role_suffices
@@ -112,14 +112,6 @@ def spec_for(link: Link, content: bytes) -> bytes:
     if role_suffices(quote_role(link.login), OPERATE):
         return content
     return mask_spec_urls(content.decode("utf-8", "replace")).encode()
-
-
-async def reads_spec(link: Link, request: SpecContent) -> ReadsSpecResponse:
-    try:
-        read_spec(request["content"].decode())
-    except (LocalError, UnicodeDecodeError) as error:
-        return {"why": str(error)}
-    return {"why": None}
 
 
 def _with_predecessors(specs: Sequence[Spec]) -> Iterator[tuple[Spec | None, Spec]]:

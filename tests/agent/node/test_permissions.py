@@ -117,7 +117,7 @@ METHODS: dict[str, set[str]] = {
     ),
     **dict.fromkeys(("specs", "spec_text", "changes", "jobs", "unwatched", "defects"), PEOPLE),
     **dict.fromkeys(("own_changes", "own_unconfirmed", "own_defects"), MEMBER),
-    **dict.fromkeys(("artifact_put", "fetch", "fetch_list", "fetch_suspect", "invite"), PEOPLE),
+    **dict.fromkeys(("artifact_put", "fetch", "fetch_list", "fetch_suspect"), PEOPLE),
     **dict.fromkeys(("tail", "artifact", "blob", "blob_list", "blob_suspect", "pulls"), PEOPLE | MEMBER),
     **dict.fromkeys(
         (
@@ -137,7 +137,6 @@ METHODS: dict[str, set[str]] = {
     **dict.fromkeys(("push_pull", "gossip", "by_relay", "own_refusals", "own_chains"), MEMBER),
     **dict.fromkeys(("chain_vectors", "chain_pull", "chain_push", "chain_trace", "chain_latest"), MEMBER),
     **dict.fromkeys(("holdings", "holdings_changed", "place", "evict", "confirm", "migrate"), MEMBER),
-    "reads_spec": MEMBER,
     "job_begin": MEMBER,
     **dict.fromkeys(("check_news", "kept_checks", "probe_checks", "own_ping_port"), MEMBER),
     "ping_port": PEOPLE,
@@ -189,7 +188,7 @@ async def may_call(handler: Any, login: Login) -> bool:
             else:
                 await answer
     except Refused as error:
-        return error.code not in ("login", "role", "old_build")
+        return error.code not in ("login", "role")
     except (QuarterdeckError, TimeoutError, StopAsyncIteration, AttributeError):
         return True
     return True
@@ -241,8 +240,7 @@ def test_every_method_lets_in_whom_it_is_for_and_nobody_else(tmp_path: Path) -> 
         return found, appender
 
     found, appender = asyncio.run(run())
-    # These two refuse a request in the form of 0.7.0, which an empty one has.
-    assert found == METHODS | {"invite": set(), "join": set()}
+    assert found == METHODS
     assert appender == APPENDER
     assert METHODS.keys() == RIGHTS_OF_METHODS.keys()
 

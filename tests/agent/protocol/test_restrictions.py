@@ -31,7 +31,7 @@ VERBS_WITHOUT_EFFECT = {
         add_contact remove_contact grant_operator revoke_operator lock_out finish_lock_out admit remove join claim_name""",
 }
 METHODS_WITHOUT_EFFECT = {
-    "carry a signed op, whose verb decides": """hello challenge known_keys op run run_resume copy confirm_change invite
+    "carry a signed op, whose verb decides": """hello challenge known_keys op run run_resume copy confirm_change
         artifact_put""",
     "collect the responses of nodes, each of which decides for itself": """alerts chains changes checks config contacts
         daemons defects disks du failures hardware images jobs operators orders patches processes reach search secrets
@@ -50,7 +50,7 @@ METHODS_WITHOUT_EFFECT = {
     "use only the node's state folder": """tail artifact pulls blob blob_list blob_suspect fetch fetch_list
         fetch_suspect chain_vectors chain_pull chain_push chain_trace chain_latest holdings holdings_changed place
         evict confirm migrate keep_copies kept_copy snapshot newest_snapshot offer_snapshot secret_values keep_secret
-        check_news kept_checks job_lacks reads_spec""",
+        check_news kept_checks job_lacks""",
     "keep the mesh connected": """push_pull gossip by_relay echo keyring watched_meshes machine inventory ages
         connect_back relay arrive directory backbone_push_pull knock admission join greet own_greet
         access spread_access unsigned_nodes inviter join_keys joined_access""",

@@ -146,7 +146,7 @@ class FakeClient(contextlib.AbstractAsyncContextManager["FakeClient"]):
         self.id = host.id
         self.name = host.name
         self.mesh = "lab"
-        self.hello = fleet.row(host) | ({} if host.agent.version in fleet.without_access else {"access": b""})
+        self.hello = fleet.row(host) | ({} if host.agent.version == TOO_OLD else {"access": b""})
         self._agent = host.agent
 
     @property
@@ -260,8 +260,6 @@ class FakeFleet:
         self.admin_chains = {name: AdminChain() for name in self.hosts}
         self.secrets: list[str] = []
         self.inherited: list[UnsignedNode] = []
-        self.without_access = {TOO_OLD}
-        """The versions whose agents have no access set."""
         self.own_keys: dict[str, str] = {}
         self.refusing: set[str] = set()
         """Hosts whose agent refuses the operator's key."""
@@ -378,7 +376,7 @@ class FakeFleet:
     def row(self, host: FakeHost) -> dict[str, Any]:
         """Returns a running host as the mesh lists it."""
         defaults = {"away": False, "host": host.name, "cordoned": False, "maintenance": "active"}
-        level = 6 if host.agent.version == TOO_OLD else LEVEL - (host.agent.version in self.without_access)
+        level = 6 if host.agent.version == TOO_OLD else LEVEL
         return {**defaults, "level": level, "daemons": {"running": 2}, **host.row()}
 
     def run(self, work: Coroutine[Any, Any, Any]) -> Any:

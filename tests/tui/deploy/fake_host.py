@@ -47,8 +47,8 @@ from tui.deploy.installer import (
 )
 from tui.deploy.installer.host_order import MARK
 
-OLD = "0.7.0-aaaa"
-NEW = "0.8.0-bbbb"
+OLD = "0.8.0-aaaa"
+NEW = "0.9.0-bbbb"
 RELOAD = "systemctl daemon-reload"
 ENABLE = "systemctl enable quarterdeck.service"
 RESTART = "systemctl --no-block restart quarterdeck.service"

@@ -14,7 +14,7 @@ from agent.system.home import Home, read_identity
 from discovery.identity import Identity
 from discovery.sshkey import pub_fingerprint
 from tests.tui.deploy.fake_fleet import FakeFleet, results
-from tests.tui.deploy.fake_host import NEW, OLD, STOP
+from tests.tui.deploy.fake_host import NEW, STOP
 from tui.ops.admit_nodes import id_of
 
 ALL = "web-1 web-2 web-3"
@@ -129,22 +129,12 @@ def forget_admissions(fleet: FakeFleet) -> UnsignedNode:
 def test_upgrade_signs_for_offline_members_before_a_new_host_starts(empty: FakeFleet) -> None:
     empty.start("web-1 web-2", NEW)
     offline = forget_admissions(empty)
-    empty.without_access.add(OLD)
 
     assert results(empty.deploy(ALL)) == ["done"] * 3
 
-    assert empty.events_of("run", "join")[-2:] == ["web-3 join", "web-3 run"]
     members = empty.access_of(empty.hosts["web-3"]).state.members
     assert {each.name for each in members.values()} == {"nas", *empty.hosts}
     assert members[id_of(offline.pub)].is_right_inherited
-
-
-def test_new_host_needs_an_upgraded_host(empty: FakeFleet) -> None:
-    empty.start("web-1", NEW)
-    empty.without_access.add(OLD)
-    (row,) = empty.deploy("web-2")
-    assert "web-1 runs another version" in row["reason"]
-    assert empty.events_of("join") == []
 
 
 def test_host_without_secrets_cannot_get_a_second_key_signed_as_inherited(empty: FakeFleet) -> None:

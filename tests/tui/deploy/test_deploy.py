@@ -85,7 +85,7 @@ def wheel(folder: Path, name: str, tag: str, *requires: str) -> None:
 
 
 def test_wheels_of_a_folder_are_taken_first_newest_and_fitting(tmp_path: Path) -> None:
-    wheel(tmp_path, "quarterdeck-0.8.0", "py3-none-any", "one", "three; python_version < '3.12'")
+    wheel(tmp_path, "quarterdeck-0.9.0", "py3-none-any", "one", "three; python_version < '3.12'")
     wheel(tmp_path, "quarterdeck-0.9.0", "py3-none-any", "one[more]>=2", "three; python_version < '3.12'")
     wheel(tmp_path, "one-2.0", "cp313-cp313-manylinux_2_17_x86_64", "two; extra == 'more'")
     wheel(tmp_path, "one-2.0", "cp311-cp311-manylinux_2_17_x86_64")

@@ -16,8 +16,8 @@ from tui.deploy import mode_change
 from tui.deploy.installer.agent_service import READ_ONLY_DROP_IN
 from tui.deploy.ssh.ssh_login import HostError
 
-CURRENT = "0.7.0-dddd"
-NEXT = "0.8.0-eeee"
+CURRENT = "0.8.0-dddd"
+NEXT = "0.9.0-eeee"
 
 
 @pytest.fixture

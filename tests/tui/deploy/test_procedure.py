@@ -38,13 +38,13 @@ def test_first_deploy_creates_the_mesh_and_stores_its_hosts(fleet: FakeFleet) ->
     rows = fleet.deploy("root@web-1 web-2 web-2 --tag zone=a --kind gateway --max-role operate --bind wg0")
 
     assert [(row["host"], row["node"], row["version"], row["result"]) for row in rows] == [
-        (name, name, "0.7.0", "done") for name in ("web-1", "web-2")
+        (name, name, "0.8.0", "done") for name in ("web-1", "web-2")
     ]
     assert fleet.steps_of("web-1") == "connect look python stand put check_bind node_key join run self_test"
     assert fleet.sudo_used == {False}
     assert fleet.hosts["web-1"].agent.config == {"max_role": "operate", "bind": "wg0"}
     assert "mesh lab: created" in fleet.stderr
-    assert "web-1: alive in lab as web-1, version 0.7.0, with max_role operate\n" in fleet.stderr
+    assert "web-1: alive in lab as web-1, version 0.8.0, with max_role operate\n" in fleet.stderr
     known = KnownHosts(fleet.home).with_id(fleet.hosts["web-1"].id)
     assert (known.kind, known.tags, known.login.to) == ("gateway", (("zone", "a"),), "root@web-1")
     assert known.login.agent == ("127.0.0.1", 7420)
@@ -287,7 +287,7 @@ def test_login_through_a_proxy_repeats_the_same_attempt(
 def test_upgrade_takes_the_answering_host_last_and_copies_no_libraries(fleet: FakeFleet) -> None:
     fleet.start(ALL, NEW)
     rows = fleet.deploy("web-3 web-2 web-1")
-    assert {(row["result"], row["version"], row["build"]) for row in rows} == {("done", "0.8.0", NEW)}
+    assert {(row["result"], row["version"], row["build"]) for row in rows} == {("done", "0.9.0", NEW)}
     assert fleet.events_of("run") == ["web-2 run", "web-1 run", "web-3 run"]
     assert fleet.steps_of("web-3") == "connect look stand put damaged_keys run"
     assert {
@@ -301,8 +301,8 @@ def assert_stopped_after_first_host(fleet: FakeFleet, names: str, step: str) -> 
     failed, *skipped = fleet.deploy(names)
     assert (failed["result"], failed["step"]) == ("failed", step)
     for row in skipped:
-        assert row["reason"] == "not tried, because web-1 failed; version 0.7.0 still runs"
-        assert (row["result"], row["step"], row["version"]) == ("failed", "upgrade", "0.7.0")
+        assert row["reason"] == "not tried, because web-1 failed; version 0.8.0 still runs"
+        assert (row["result"], row["step"], row["version"]) == ("failed", "upgrade", "0.8.0")
         host = fleet.hosts[row["host"]]
         assert f"{host.name} run" not in fleet.events
         assert host.current == host.agent.version == OLD
@@ -318,7 +318,7 @@ def test_rollout_rolls_the_failed_host_back_stops_and_resumes_later(fleet: FakeF
     rows = fleet.deploy(ALL)
 
     assert results(rows) == ["done", "failed", "failed"]
-    assert "rolled back to version 0.7.0;" in rows[1]["reason"] and rows[1]["version"] == "0.7.0"
+    assert "rolled back to version 0.8.0;" in rows[1]["reason"] and rows[1]["version"] == "0.8.0"
     assert fleet.events_of("run") == ["web-1 run", "web-2 run"]
     assert fleet.running_versions() == [NEW, OLD, OLD]
 
@@ -393,7 +393,7 @@ def test_dry_run_shows_the_plan_and_changes_nothing(fleet: FakeFleet) -> None:
         assert fleet.events == fleet.events_of("connect", "look", "stand")
         return row["plan"]
 
-    assert "node web-1 of lab, as a system service; gets Python 3.13.1 and Quarterdeck 0.7.0" in plan("web-1")
+    assert "node web-1 of lab, as a system service; gets Python 3.13.1 and Quarterdeck 0.8.0" in plan("web-1")
     assert fleet.home.meshes() == []
     fleet.start("web-1")
     assert plan("web-1 --max-role admin --bind :: --metrics off") == "nothing to do"
@@ -403,7 +403,7 @@ def test_dry_run_shows_the_plan_and_changes_nothing(fleet: FakeFleet) -> None:
     fleet.hosts["web-1"].stop_agent()
     assert plan("web-1").endswith("will be repaired")
     fleet.version = NEW
-    assert "has version 0.7.0 and will be upgraded; gets Quarterdeck 0.8.0" in plan("web-1")
+    assert "has version 0.8.0 and will be upgraded; gets Quarterdeck 0.9.0" in plan("web-1")
 
 
 def test_tags_change_without_a_restart(fleet: FakeFleet) -> None:

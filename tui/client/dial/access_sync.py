@@ -25,7 +25,6 @@ from agent.mesh.admission.access_handover import with_first_operators
 from agent.protocol.api.access import ACCESS, AccessRequest
 from agent.protocol.ops.op_args import Revoke
 from agent.system.home import Home, write_private
-from discovery import versions
 from discovery.error_log import log_and_ignore
 from discovery.errors import LocalError, QuarterdeckError, Refused, Unreachable
 from discovery.member import addr_text
@@ -59,17 +58,11 @@ class Answer(NamedTuple):
     """True if the host has the connected agent as a running member."""
 
 
-def has_access_set(client: Client) -> bool:
-    return versions.has_access_set(client.hello)
-
-
 async def exchange(client: Client, access: AccessSet) -> tuple[AccessSet, frozenset[bytes]]:
     """Synchronises access records (signed grants, revocations and admissions) with an agent.
 
     Returns (`access` merged with the agent's records, ids of the records that the agent refused).
     """
-    if not has_access_set(client):
-        return access, frozenset()
     draft = Draft(access)
     result = await exchange_access(partial(client.call, ACCESS), draft)
     return draft.access, result.lacking
@@ -208,7 +201,7 @@ class AccessSync:
         That is allowed for the mesh's first agent that this machine contacts, and for a member that the user named, because
         root on the hosts adds a first operator when an admin key is lost. A machine that has joined the mesh keeps its list.
         """
-        if not has_access_set(self._client) or self._origin is Origin.REPORTED:
+        if self._origin is Origin.REPORTED:
             return False
         is_chosen_member = self._origin is Origin.NAMED and self._client.node_id in self.access.state.members
         return not self.access.genesis or (is_chosen_member and self._folder != self._home)

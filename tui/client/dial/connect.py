@@ -111,7 +111,7 @@ async def attach_address(
             f"{addr_text(addr)}: first connection; its host key {pub_fingerprint(host_key)} is stored in {pins.path}"
         )
     await client.require_supported()
-    if was_outdated or "access" not in hello:
+    if was_outdated:
         from tui.client.dial.any_host import refresh_known_hosts
 
         await refresh_known_hosts(home, client)

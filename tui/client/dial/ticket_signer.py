@@ -115,7 +115,7 @@ class TicketSigner:
         """Returns the signer whose key was used for the login, or else the one with the highest role in the mesh."""
         client = self._client
         for signer in signers:
-            if len(signers) == 1 or signer.fingerprint == client.hello.get("key"):
+            if len(signers) == 1 or signer.fingerprint == client.hello["key"]:
                 return signer
         request = KnownKeysRequest(target=client.id, keys=[signer.line for signer in signers])
         known = (await client.call(KNOWN_KEYS, request)).get("known") or []

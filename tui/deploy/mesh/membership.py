@@ -25,10 +25,8 @@ from agent.text.quantities import YEAR_MS
 from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError, Refused, Unreachable
 from discovery.member import Addr, addr_text
-from discovery.versions import runs_this_version
 from tui.client.all_nodes import list_all_nodes, resolve_missing
 from tui.client.client import Client
-from tui.client.dial.access_sync import has_access_set
 from tui.client.dial.any_host import HostsUnreachable, attach_any
 from tui.client.dial.connect import attach_entry
 from tui.client.dial.nearby_agents import attach_nearby, forget_host
@@ -60,8 +58,6 @@ class MeshMembership:
         self.scope = scope
         self.mesh = mesh
         self._client: Client | None = None
-        self._replaced_clients: list[Client] = []
-        """Earlier connections, which a concurrent step may still use."""
         self._connect_lock = asyncio.Lock()
         self._running: dict[str, KnownHost] = {}
         """The hosts being deployed or removed whose agent is running, by node name."""
@@ -80,8 +76,8 @@ class MeshMembership:
         """The error of the last attempt to connect to the mesh's known hosts; None on success or without known hosts."""
 
     async def close(self) -> None:
-        for client in filter(None, (self._client, *self._replaced_clients)):
-            await client.close()
+        if self._client is not None:
+            await self._client.close()
 
     async def find(self) -> Client | None:
         """Returns a client for an agent of the mesh, connecting if necessary. Returns None if no agent responds."""
@@ -190,23 +186,6 @@ class MeshMembership:
             return None
         self._listed_hosts = view.hosts
         return view
-
-    async def upgraded_client(self) -> Client | None:
-        """Switches to an agent that supports signed admissions, and returns its client. None if no such agent responds."""
-        client = await self.find()
-        if client is None or has_access_set(client):
-            return client
-        upgraded = {
-            row.id for row in await client.nodes(self.mesh) if row.is_up and runs_this_version(row.data)
-        }
-        hosts = [host for host in self._hosts() if host.id in upgraded]
-        if not hosts:
-            return None
-        with log_and_ignore(logger, "connecting to an upgraded host", HostsUnreachable):
-            self._client = await self._attach_in_mesh(hosts)
-            self._replaced_clients.append(client)
-            return self._client
-        return None
 
     async def client(self) -> Client:
         """Returns a client for an agent of the mesh. Raises the connection error if no agent responds."""

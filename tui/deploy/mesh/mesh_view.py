@@ -10,7 +10,6 @@ from agent.protocol.lists.operators import OPERATORS, ListedOperator
 from discovery.versions import is_too_old
 from tui.client.all_nodes import list_all_nodes
 from tui.client.client import Client
-from tui.client.dial.access_sync import has_access_set
 from tui.keys.known_hosts import KnownHost, update_from_row
 
 
@@ -25,7 +24,7 @@ class MeshView:
     own_keys: Mapping[str, str]
     """Fingerprint of each host's own operator key, by node id."""
     stolen: Collection[str]
-    """Ids of the nodes that were locked out, if the agent has no access set to say so."""
+    """Ids of the nodes that were locked out, if the agent is too old to have an access set."""
     too_old: Collection[str]
     """Ids of the running hosts that can't run beside this version."""
 
@@ -42,6 +41,6 @@ async def read_view(client: Client, known: Sequence[KnownHost]) -> MeshView:
         hosts=list({host.id: host for host in (*listed, *known)}.values()),
         keys=listing.rows,
         own_keys=listing.more.get("own_keys", {}),
-        stolen=() if has_access_set(client) else listing.more.get("stolen", ()),
+        stolen=listing.more.get("stolen", ()) if is_too_old(client.hello) else (),
         too_old={row.id for row in rows if row.is_up and is_too_old(row.data)},
     )

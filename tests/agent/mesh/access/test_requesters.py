@@ -18,7 +18,6 @@ from discovery.errors import Refused
 from discovery.identity import Identity, id_text
 from discovery.links import Login
 from discovery.rpc import to_wire
-from discovery.versions import LEVEL
 from tests.agent.alerts.virtual_time import virtual_time
 from tests.agent.chain.chain_records import folded, line
 
@@ -56,9 +55,9 @@ class Hosts:
             yield {"line": "private"}
             await asyncio.sleep(3600)
 
-    def forwarded(self, params, name="web", by=ENTRY, to=TARGET, level=LEVEL):
+    def forwarded(self, params, name="web", by=ENTRY, to=TARGET):
         requester.set(self.entry.identify(link("home"), params))
-        member = SimpleNamespace(id=to.id, record=SimpleNamespace(level=level))
+        member = SimpleNamespace(id=to.id)
         return with_ticket(by, member, SERVICE_LOG, {"name": name})
 
     async def read(self, request, caller=None):
@@ -126,11 +125,8 @@ async def test_other_mesh_needs_its_own_role_and_a_ticket(hosts):
 
 
 @virtual_time
-async def test_other_version_skips_no_check(hosts):
-    assert await hosts.read(hosts.forwarded({})) == "old_build"
-    with pytest.raises(Refused, match="needs role operate"):
-        hosts.forwarded({"ticket": ticket(LOCAL)}, level=LEVEL - 1)
-    assert hosts.forwarded({"ticket": ticket(OPERATOR)}, level=LEVEL - 1)["name"] == "web"
+async def test_forwarded_request_without_a_ticket_only_observes(hosts):
+    assert await hosts.read(hosts.forwarded({})) == "role"
 
 
 @virtual_time

@@ -191,8 +191,3 @@ def test_only_the_connection_that_has_joined_reads_the_records_page_by_page(invi
 def test_keys_for_a_deployment_need_an_admin_of_the_mesh(inviter: Inviter) -> None:
     assert asyncio.run(inviter.call("join_keys", Caller(ANN))) == BUNDLE
     assert refusal_code(asyncio.run, inviter.call("join_keys", Caller(Identity.generate()))) == "role"
-
-
-@pytest.mark.parametrize("method", ["invite", "join"])
-def test_qd_of_the_previous_release_is_told_that_it_is_too_old(inviter: Inviter, method: str) -> None:
-    assert refusal_code(asyncio.run, inviter.call(method, Caller(inviter.invite()))) == "old_build"

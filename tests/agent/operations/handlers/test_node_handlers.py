@@ -352,7 +352,7 @@ def handle(verb: str, **args: Any) -> tuple[str | None, list[Any]]:
             {"node": OTHER, "name": "n", "op": "cordon", "args": {"x": 1}, "within_ms": 1},
             "malformed",
         ),
-        ("finish_lock_out", {"lock_out": ulid(9), "generation": 4}, "old_build"),
+        ("finish_lock_out", {"lock_out": ulid(9), "generation": 4}, "unknown_op"),
         ("tag", {"add": {"role": "db"}}, "role"),
         ("run", {"argv": ["uptime"]}, "unsupported"),
     ],

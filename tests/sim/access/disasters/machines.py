@@ -213,7 +213,7 @@ class Logins:
         python = PythonArchive("3.13.1", "x86_64", "glibc", "cccc", file)
         patch.setenv("QD_DEPLOY_PYTHON", str(file))
         patch.setattr(python_choice, "python_from", lambda path, home: python)
-        patch.setattr(python_choice, "bundle_for", lambda *_: Bundle("0.8.0", NEW, file, "libs", file))
+        patch.setattr(python_choice, "bundle_for", lambda *_: Bundle("0.9.0", NEW, file, "libs", file))
         patch.setattr(ssh_login, "login", self._login)
         patch.setattr("tui.keys.signers.agent_keys", fake_fleet.no_keys)
 

@@ -40,6 +40,7 @@ def serve_spec(here: Console, text: str = OLD) -> list[dict[str, Any]]:
             raise Refused("unknown_method", method.name)
         held = taken[-1]["content"] if taken else text.encode()
         return {"wall_ms": WALL_MS, "op_id": "01", "at_ms": WALL_MS, "by": "ops1", "content": held,
+                "without_secrets": [], "has_old_selectors": False,
                 "nodes": {"reached": ["a"], "missed": []}}  # fmt: skip
 
     here.client.call = call  # type: ignore[attr-defined]

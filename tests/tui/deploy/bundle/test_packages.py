@@ -154,11 +154,11 @@ def test_damaged_wheel_and_old_release_are_refused(tmp_path: Path) -> None:
     with pytest.raises(LocalError, match="not a valid wheel"):
         bundle(tmp_path)
     path.unlink()
-    wheel(tmp_path, "quarterdeck-0.6.0", ANY)
+    wheel(tmp_path, "quarterdeck-0.7.0", ANY)
     with pytest.raises(LocalError, match="too old"):
         bundle(tmp_path)
-    wheel(tmp_path, "quarterdeck-0.7.0", ANY)
-    assert bundle(tmp_path).number == "0.7.0"
+    wheel(tmp_path, "quarterdeck-0.8.0", ANY)
+    assert bundle(tmp_path).number == "0.8.0"
 
 
 def test_checkout_gives_its_code_and_data_but_not_its_location(tmp_path: Path) -> None:

@@ -168,10 +168,10 @@ def test_libraries_are_shared_only_if_equal_and_intact(host: FakeHost) -> None:
     host.put(NEW, archive(with_libraries=False), has_libraries=True)
     assert library.samefile(host.code / "versions" / NEW / SITE / "dep/lib.py")
     with pytest.raises(OrderFailed, match="libraries have changed"):
-        host.put("0.7.0-c", archive(with_libraries=False, digest="other"), has_libraries=True)
+        host.put("0.8.0-c", archive(with_libraries=False, digest="other"), has_libraries=True)
     library.write_text("damaged")
     with pytest.raises(OrderFailed, match="libraries have changed"):
-        host.put("0.7.0-c", archive(with_libraries=False), has_libraries=True)
+        host.put("0.8.0-c", archive(with_libraries=False), has_libraries=True)
 
 
 # --- keys

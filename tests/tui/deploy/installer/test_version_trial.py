@@ -29,7 +29,7 @@ from tui.exit_codes import NOT_AUTHORISED, USAGE
 UPDATE = f"{OLD}: qd update web-1 --yes --timeout 25s"
 ROLLBACK = [KILL, ENABLE, RESTART]
 SEE_LOG = "`journalctl -u quarterdeck` there shows more"
-ROLLED_BACK = f"rolled back to version 0.7.0; {SEE_LOG}"
+ROLLED_BACK = f"rolled back to version 0.8.0; {SEE_LOG}"
 
 
 def compiling(version: str) -> str:
@@ -360,7 +360,7 @@ def test_rollback_to_a_version_that_does_not_start_says_so(host: FakeHost, was_r
     host.crashing = {OLD, NEW}
     if not was_running:
         host.stop_agent()
-    assert "rolled back to version 0.7.0, which didn't respond either;" in failure_of(host, NEW)
+    assert "rolled back to version 0.8.0, which didn't respond either;" in failure_of(host, NEW)
     assert host.current == OLD and 60 <= host.now_s < 65
 
 
@@ -372,9 +372,9 @@ def test_failed_repair_claims_no_rollback_and_waits_once(host: FakeHost) -> None
 
 
 def test_rollback_within_a_version_names_the_build(host: FakeHost) -> None:
-    host.put("0.7.0-d")
-    host.crashing = {"0.7.0-d"}
-    assert "rolled back to the previous build;" in failure_of(host, "0.7.0-d")
+    host.put("0.8.0-d")
+    host.crashing = {"0.8.0-d"}
+    assert "rolled back to the previous build;" in failure_of(host, "0.8.0-d")
 
 
 @pytest.mark.parametrize(("free_bytes", "versions"), [(2**20 - 1, [OLD]), (2**20, [OLD, NEW])])

@@ -51,9 +51,9 @@ def admit(scope: Scope, name: str | None) -> None:
 async def _admit(scope: Scope, name: str | None) -> None:
     from agent.protocol.api.access import MEMBERS
     from discovery.rpc import Empty
-    from tui.ops.admit_nodes import attach_upgraded, id_of
+    from tui.ops.admit_nodes import id_of
 
-    async with await attach_upgraded(scope) as client:
+    async with await scope.attach() as client:
         require_mesh(client, scope.mesh, "admit")
         unsigned = await client.ask(MEMBERS, Empty())
         # A node that one host has inherited can wait at another.

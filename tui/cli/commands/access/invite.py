@@ -22,7 +22,6 @@ from agent.protocol.api.admission import (
 )
 from discovery.errors import LocalError, Refused, RemoteError, Unreachable
 from discovery.rpc import Empty, Method, Request, Response
-from discovery.versions import require_current_token
 from discovery.wording import span_text, with_advice
 from tui.cli.common import STDIN, print_json, print_text, read_text, run_async, scoped
 from tui.cli.help_layout import QdCommand
@@ -72,13 +71,12 @@ async def _invite(scope: Scope, *, secrets: bool) -> None:
     from agent.mesh.admission.invitation_token import TTL_MAX_MS, TTL_MIN_MS
     from agent.protocol.settings.option_parsers import host_port
     from agent.system.network.addresses import is_loopback
-    from tui.ops.admit_nodes import attach_upgraded
     from tui.ops.mesh_keys import issue_invitation
 
     ttl_ms = scope.options["ttl"]
     if not TTL_MIN_MS <= ttl_ms <= TTL_MAX_MS:
         raise Fail(USAGE, "invite: a token's lifetime must be from 1 s to 24 h; change --ttl")
-    async with await attach_upgraded(scope) as client:
+    async with await scope.attach() as client:
         require_mesh(client, scope.mesh, "invite")
         invitation = await issue_invitation(scope, client, ttl_ms, secrets=secrets)
     if scope.json:
@@ -133,7 +131,6 @@ async def _join(scope: Scope, token: Token) -> None:
 
     home = scope.home
     mesh = token.mesh
-    require_current_token(token.record_id)
     node_key = Identity.generate()
     expired_for_s = time.time() - token.expires_s
     if expired_for_s > 0:

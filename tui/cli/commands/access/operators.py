@@ -197,7 +197,7 @@ async def _revoke(scope: Scope, key_name: str, from_now: bool) -> int:
         hosts = Spread()
         if result["result"] in SUCCESS_RESULTS:
             is_own_key = key.fingerprint in await login_fingerprints(scope.home, scope.operator_key)
-            hosts = await spread(client, {key.fingerprint}, is_own_key=is_own_key)
+            hosts = await spread(client, is_own_key=is_own_key)
     if hosts.problems:
         result |= {"result": "unknown", "code": "not_kept", "reason": "; ".join(hosts.problems)}
     details = {

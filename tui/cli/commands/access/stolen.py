@@ -263,7 +263,7 @@ async def _lock_out(
 
         require_yes(lock_out_confirmation(command, plan, theft, mesh))
 
-    # Only an upgraded host can store the removal of a node that an admin has signed for.
+    # Only an upgraded host passes the removals on to the hosts of both versions.
     await session.use_one_of([host for host in plan.hosts if host not in plan.to_upgrade] or plan.hosts)
     try:
         await _run_steps(session, theft, plan, machine, report)
@@ -322,14 +322,11 @@ async def _remove_nodes(
     removed |= theft.hosts.keys() - view.stolen
     stolen = {*theft.hosts, *(node.id for node in plan.exposed)}
     await session.remove(removed, stolen, view.open_invitations)
-    if plan.to_upgrade:
-        await session.expel_from_other_versions(staying, theft.hosts)
     KnownHosts(session.scope.home).unlist(removed)
     for host_id in theft.hosts:
         forget_host(session.scope.home, host_id)
 
-    revoked = {*theft.keys, *report["revoked"]}
-    hosts = await spread(await session.client(), revoked)
+    hosts = await spread(await session.client())
     silent_ids = {host.id for host in hosts.lagging.values() if not host.answers}
     silent = [host for host in plan.hosts if host.id in silent_ids]
     for host in silent:
@@ -337,7 +334,7 @@ async def _remove_nodes(
     if silent and plan.had_admin_key:
         plan.offline.extend(silent)
         await session.remove({host.id for host in silent})
-        hosts = await spread(await session.client(), revoked)
+        hosts = await spread(await session.client())
     hosts.lagging = {node: host for node, host in hosts.lagging.items() if node in staying}
     report["problems"] += hosts.problems
     if hosts.silent:

@@ -133,6 +133,8 @@ class JudgingAgent(CannedAgent):
             "withheld": self.withheld,
             "nodes": self.nodes_of_spec,
             "keeps": self.keeps,
+            "without_secrets": [],
+            "has_old_selectors": False,
             "wall_ms": int(time.time() * 1000) + self.skew_ms,
             "mesh": "alpha",
             "name": self.name,
