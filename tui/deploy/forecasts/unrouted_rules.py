@@ -1,15 +1,15 @@
-"""Names the stored alert rules that start to notify contacts once their mesh is upgraded."""
+"""Names the stored alert rules that start to notify contacts once their mesh is upgraded from a release that is too old."""
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Iterable
 
 from agent.spec.builtin_alerts import rules_without_receiver
 from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError
+from discovery.versions import is_too_old_release
 from tui.deploy.mesh.membership import MeshMembership
-from tui.deploy.plan.planned_host import PlannedHost
 from tui.ops.apply_spec import find_target, read_current
 from tui.ops.scope import print_notice
 
@@ -18,9 +18,12 @@ logger = logging.getLogger(__name__)
 SPEC_TIMEOUT_S = 5.0
 
 
-async def name_unrouted_rules(membership: MeshMembership, plans: Sequence[PlannedHost]) -> bool:
-    """Warns of alert rules without a recipient, which notify all contacts after an upgrade. False if reading them fails."""
-    if not any(plan.changes_release for plan in plans):
+async def name_unrouted_rules(membership: MeshMembership, releases: Iterable[str]) -> bool:
+    """Warns of alert rules without a recipient, which notify all contacts after an upgrade. False if reading them fails.
+
+    `releases` has the numbers that the hosts run before the upgrade.
+    """
+    if not any(map(is_too_old_release, releases)):
         return True
     with log_and_ignore(logger, "reading the spec", QuarterdeckError):
         target = await find_target(await membership.client(), await membership.rows(), membership.mesh)

@@ -222,7 +222,8 @@ async def _deploy(scope: Scope, hosts: Sequence[str], settings: dict[str, Any], 
         require_all_old_hosts(plans, view)
         await check_access(scope, membership.mesh, plans, view)
         await admissions.name_restored_operators(plans)
-        has_named_rules = await name_unrouted_rules(membership, plans)
+        releases = [str(plan.host.number) for plan in plans if not plan.host.is_new]
+        has_named_rules = await name_unrouted_rules(membership, releases)
         for plan in plans:
             if plan.new_name:
                 await warn_of_old_name(plan, membership)
@@ -260,7 +261,7 @@ async def _deploy(scope: Scope, hosts: Sequence[str], settings: dict[str, Any], 
                 each.task.report(note)
             warn_of_former_keys(scope, each.plan, each.row["id"], view)
         if running and not has_named_rules:
-            await name_unrouted_rules(membership, plans)
+            await name_unrouted_rules(membership, releases)
         behind_nat = await membership.behind_nat()
         if behind_nat:
             print_notice(f"behind NAT, and reached through the other hosts: {some_names(behind_nat)}")
