@@ -41,9 +41,9 @@ endif
 	@touch $@
 
 lock: setup
-	$(BIN)/uv pip compile --quiet --upgrade --universal --python-version 3.11 --generate-hashes --no-header \
+	$(BIN)/uv pip compile --quiet --upgrade --universal --python-version 3.15 --generate-hashes --no-header \
 	  --no-emit-index-url --no-emit-find-links --extra dev pyproject.toml -o requirements.txt
-	$(BIN)/uv pip compile --quiet --upgrade --universal --python-version 3.11 --generate-hashes --no-header \
+	$(BIN)/uv pip compile --quiet --upgrade --universal --python-version 3.15 --generate-hashes --no-header \
 	  --no-emit-index-url --no-emit-find-links docs/requirements.in -o docs/requirements.txt
 	UV_PYTHON_DOWNLOADS_JSON_URL=$${UV_PYTHON_DOWNLOADS_JSON_URL:-$(PYTHONS)} $(BIN)/python -m tui.deploy.bundle.python_builds >$(VENV)/pythons.json
 	mv $(VENV)/pythons.json tui/deploy/bundle/pythons.json

@@ -7,8 +7,6 @@ python demo_fleet.py [--fleet "alpha=gateway:1,broker:2 beta=…"] [--showcase] 
 The nodes are ordinary agents, each with its own key, port and state below one home. They end with this program.
 """
 
-from __future__ import annotations
-
 from agent.system.runtime.startup_interrupt import StartupInterrupt
 
 with StartupInterrupt():

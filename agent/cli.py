@@ -5,7 +5,7 @@ from agent.system.runtime.startup_interrupt import StartupInterrupt
 
 def main() -> None:
     with StartupInterrupt():
-        from agent.node import command
+        from agent.node import command  # noqa: PLC0415 - must load inside this block
 
     command.main()
 

@@ -5,8 +5,6 @@ A figure over its limit is marked and fails nothing: timings on a shared machine
 benchmark could not run to its end.
 """
 
-from __future__ import annotations
-
 import argparse
 import importlib
 import json

@@ -1,7 +1,5 @@
 """Cost of alerts on the node that sends them: 200 alerts over 1,000 nodes, in virtual time."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 

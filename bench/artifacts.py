@@ -1,7 +1,5 @@
 """Cost of artifacts: transfer of a gigabyte over a link, resuming, the scrub, and tracking who holds what."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

@@ -3,8 +3,6 @@
 The logs are in a journal of this benchmark, which a `journalctl` in its own PATH selects. No connection is reused.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import shutil
@@ -32,7 +30,7 @@ MISSING = (
 )
 LINE = "GET /orders/{} from 10.0.0.7, 200, 13 ms, served by the third worker of the shop on this host"
 
-Words = Sequence[str | Path]
+type Words = Sequence[str | Path]
 
 
 @dataclass

@@ -1,7 +1,5 @@
 """Cost of chains: committing here and on another node, appending, catching up, and folding."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc
@@ -33,7 +31,7 @@ from bench.op import fsyncs
 from discovery import sshsig
 from discovery.identity import Identity, id_text
 from discovery.links import Link, Listener, Login, dial
-from discovery.rpc import Method, Request, Response
+from discovery.rpc import Method
 
 MESH = "alpha"
 OPERATOR = Identity.from_seed(b"o" * 32)
@@ -81,7 +79,7 @@ class _Node:
         self.admin = AdminChain(self.store, self.replicas, self.identity, lambda: ACCESS)
         self._listener: Listener | None = None
 
-    async def call(
+    async def call[Request, Response](
         self, member: _Member, method: Method[Request, Response], request: Request, timeout_s: float
     ) -> Response:
         return await self.links[member.id].call(method, request, timeout_s)

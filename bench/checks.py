@@ -1,7 +1,5 @@
 """Cost of 500 checks a minute on each of three hosts, beyond that of the same hosts with alerts and no checks."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

@@ -4,8 +4,6 @@ parallel-ssh (`apt install pssh openssh-server`) logs in once for each host, at 
 The commands of a comparison take turns, so that the machine's load affects all alike.
 """
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import statistics

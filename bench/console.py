@@ -1,7 +1,5 @@
 """Time until `qd` has painted its first lines, its first full screen, and the fleet, at 80×24 and 160×45."""
 
-from __future__ import annotations
-
 import codecs
 import contextlib
 import fcntl

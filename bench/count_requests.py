@@ -1,7 +1,5 @@
 """Runs `qd` and appends a line for each request that it sends: `python -m bench.count_requests FILE …`."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from typing import Any

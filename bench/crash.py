@@ -1,7 +1,5 @@
 """Time from SIGKILL until a node is Dead, with evidence `exited`, in the views of all others."""
 
-from __future__ import annotations
-
 import random
 import signal
 import time

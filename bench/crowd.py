@@ -1,7 +1,5 @@
 """Cost of a member of a large mesh: one real node among simulated members whose loads change all the time."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -3,8 +3,6 @@
 One process has the engine and a supervisor, as in an agent, and 200 programs that sleep.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

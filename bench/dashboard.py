@@ -1,7 +1,5 @@
 """The dashboard in a real terminal of 160×45: key latency, requests while a key is held, and idle CPU beside btop's."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

@@ -1,7 +1,5 @@
 """A TCP relay that makes a local port look like a distant one. It limits no bandwidth and loses no packets."""
 
-from __future__ import annotations
-
 import contextlib
 import queue
 import socket

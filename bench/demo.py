@@ -1,7 +1,5 @@
 """Time until the demo is ready, and the CPU use of the showcase with its console."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import subprocess

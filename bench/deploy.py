@@ -3,8 +3,6 @@
 Needs what the tests on hosts need.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

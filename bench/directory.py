@@ -4,8 +4,6 @@ The publishers' records, summaries and SSH frames are real and signed; their nod
 beside the measured agent.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import subprocess

@@ -1,7 +1,5 @@
 """Cost of the reconciler: folding events, ticks of an idle and of a busy node, publishing a snapshot."""
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Callable, Iterator

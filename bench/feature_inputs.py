@@ -1,7 +1,5 @@
 """The inputs of `bench.features`: any number of units, timers, ports, processes, containers, files and checks."""
 
-from __future__ import annotations
-
 import shlex
 
 from tests.hosts.engines import IMAGE, PODMAN_SETTINGS, PODMAN_STORAGE

@@ -4,8 +4,6 @@ The limit is half of the peer's time. Features without a real peer are compared 
 `qd run`, `qd copy`, logs and search have benchmarks of their own. Needs what the tests on hosts need.
 """
 
-from __future__ import annotations
-
 import os
 import statistics
 import time

@@ -1,7 +1,5 @@
 """The result of a benchmark: samples of one quantity, beside its limit."""
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field

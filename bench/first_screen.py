@@ -1,7 +1,5 @@
 """The console's start beside that of the previous release, which is taken from the Git history. Both use the same agents."""
 
-from __future__ import annotations
-
 import sys
 import tempfile
 from collections.abc import Iterator

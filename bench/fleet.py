@@ -4,8 +4,6 @@ One thread reads all logs and notes the arrival of each line. So a time is that 
 of a millisecond late on an idle machine, and the same for every agent.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import selectors

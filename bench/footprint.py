@@ -2,8 +2,6 @@
 
 One host is the test machine, as only a kernel of its own tells systemd the memory of a unit. Needs what its drills need."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Time from a goodbye (by signal or op) until the node is gone from the views of all 24 others."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import signal

@@ -1,8 +1,6 @@
 """Growth with the number of hosts, each with a check, pending upgrades and disks, in a mesh with a contact: the console's
 first screen, lists from all hosts, and the bytes that a host sends. Measured with real agents, and with simulated ones."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import subprocess

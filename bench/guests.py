@@ -4,8 +4,6 @@ All sizes run side by side, each in its own namespaces, with a simulated Proxmox
 guests are VMs, `.rrd` changes every ten seconds, and each guest and container has one process.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import resource

@@ -3,8 +3,6 @@
 A frame is drawn in one turn, and a key may have to wait for one. The unit is milliseconds.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

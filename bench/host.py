@@ -3,8 +3,6 @@
 Each size runs in namespaces of its own, with real mounts. A container is a pair of interfaces and three processes, of
 which one wakes in each minute."""
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import json

@@ -1,7 +1,5 @@
 """Cost of an idle agent in a fleet of 25: processor time, memory, network traffic."""
 
-from __future__ import annotations
-
 import socket
 import struct
 import threading

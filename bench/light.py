@@ -1,8 +1,6 @@
 """Cost of an idle agent with a contact and ten checks, beside node_exporter (`apt install prometheus-node-exporter`) that is
 read every 15 s; and its memory after use. Disk writes count only if TMPDIR is on a disk."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

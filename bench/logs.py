@@ -1,7 +1,5 @@
 """A daemon's log of 40 MB: time until an operator has the wanted lines, and the memory that the agent needs for them."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import time

@@ -1,7 +1,5 @@
 """The console on 50 simulated meshes of 100 hosts, in a real terminal of 160×45: its start, its CPU use, and key presses."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

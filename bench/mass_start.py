@@ -1,8 +1,6 @@
 """50 agents start at the same moment, as after a power cut: time until each sees all, beside the same number of processes
 that only import the agent's modules."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -4,8 +4,6 @@ Real agents on loopback, started as in the demo. A time runs from before the op 
 a client of the console's agent, so it includes the op.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

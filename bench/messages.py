@@ -1,7 +1,5 @@
 """Time until the message about a frozen host arrives, beyond the `for` of its rule."""
 
-from __future__ import annotations
-
 import json
 import queue
 import signal

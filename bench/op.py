@@ -1,7 +1,5 @@
 """Duration of an op over an open connection and over a new one, beside this disk's own fsync."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

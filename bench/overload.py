@@ -1,8 +1,6 @@
 """A hundred agents on one machine: their start, their cost a minute later beside Serf's, and their recovery after some
 of them were frozen. No agent ends, so every verdict of Dead is false."""
 
-from __future__ import annotations
-
 import shutil
 import signal
 import sys

@@ -1,7 +1,5 @@
 """A Docker engine with any number of healthy Compose containers, whose responses are as large as Docker's."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import json

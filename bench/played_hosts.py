@@ -4,8 +4,6 @@ Each host reports its probes, and answers lists with the real agent's rows. For 
 the agent's gossip and calls so far.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import sys
@@ -26,7 +24,7 @@ from discovery.errors import Refused
 from discovery.identity import id_text
 from discovery.links import Login
 from discovery.member import Member, PatchCounts
-from discovery.rpc import Method, Request, Response, to_wire
+from discovery.rpc import Method, to_wire
 from tests.agent.mesh.network.fake_members import FakeMesh, fake_mesh
 
 REPORT_EVERY_S = 5
@@ -53,7 +51,7 @@ class PlayedHosts:
     async def _refuse(self, member: Member) -> None:
         raise Refused("unknown_method", "a simulated host keeps no copies")
 
-    async def _call(
+    async def _call[Request, Response](
         self, member: Member, method: Method[Request, Response], request: Request, timeout_s: float
     ) -> tuple[Response, None]:
         return method.decode_response(await self._respond(method.name, to_wire(request))), None

@@ -4,8 +4,6 @@ spread.
 Everything is real but sockets, clocks and signatures. A pool of 1,000 holds a million rows and takes 2 GB.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 

@@ -1,7 +1,5 @@
 """Connections that a mesh opens when one of its agents restarts on a busy host. Counts those of the whole machine."""
 
-from __future__ import annotations
-
 import signal
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Time until the first hit of the console's search stands on the screen, in a fleet of 50 whose programs all have logs."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import time

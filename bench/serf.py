@@ -1,7 +1,5 @@
 """The same figures for 25 agents of Serf (`apt install serf`) with its LAN profile, read from their own logs."""
 
-from __future__ import annotations
-
 import os
 import random
 import re

@@ -3,8 +3,6 @@
 The journal is real, and has a load record for each minute. Names and values are random, so they compress badly.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import tempfile

@@ -1,7 +1,5 @@
 """Time from SIGSTOP until a node is Dead, as `silent` and never as `exited`, beside the result of the formula."""
 
-from __future__ import annotations
-
 import random
 import signal
 import time

@@ -4,8 +4,6 @@ Each mesh is a real SSH listener on loopback, so `qd` runs unchanged. Its respon
 the start and repeated for every host. The process prints `ready`, and ends when its stdin closes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

@@ -1,7 +1,5 @@
 """Ten meshes of three real agents in separate homes, seen from an operator's home: `qd status`, and the console's start."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Cost of an agent on a small machine: one core and 512 MB, with five programs that each write a line a second."""
 
-from __future__ import annotations
-
 import contextlib
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """An sshd on 127.0.0.1, for benchmarks that compare `qd` with ssh, scp, rsync or parallel-ssh."""
 
-from __future__ import annotations
-
 import contextlib
 import getpass
 import os

@@ -1,7 +1,5 @@
 """Time from the start of an agent's process until it has joined a running one, and of 50 at once until each sees all."""
 
-from __future__ import annotations
-
 import time
 import timeit
 from collections.abc import Iterator

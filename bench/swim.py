@@ -1,7 +1,5 @@
 """Cost of the gossip engine alone, in virtual time: datagrams a second, and an idle second of one node."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from typing import Any, ClassVar

@@ -1,7 +1,5 @@
 """The console's table with 10,000 rows: time until a change of all rows is on the screen, at 160×45."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

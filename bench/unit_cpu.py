@@ -5,8 +5,6 @@ The peers do the same work at the same time: node_exporter is scraped every 15 s
 URLs once a minute. Needs what the tests on hosts need.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil
@@ -53,7 +51,7 @@ BAR_OF_NODE_EXPORTER = 0.65
 BAR_OF_BOTH = 0.5
 BAR_SHOWN_S = 2.0
 
-Unit = tuple[NspawnHost, str]
+type Unit = tuple[NspawnHost, str]
 
 
 def measure(hangar: Hangar) -> Iterator[Figure]:

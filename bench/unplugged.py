@@ -1,8 +1,6 @@
 """Time until a host without power or line is dead in a calm mesh, beside Serf on the same hosts, which are network
 namespaces; and what two seconds of lost packets and a hanging agent lead to. Needs root."""
 
-from __future__ import annotations
-
 import random
 import shutil
 import signal

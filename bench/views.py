@@ -1,7 +1,5 @@
 """The console of a large mesh in a real terminal of 160×45: cost of a frame, a key and a change of view."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,16 +1,10 @@
 """Exponential backoff: a delay that doubles after each attempt, up to a maximum. Pure."""
 
-from __future__ import annotations
-
-from typing import Generic, TypeVar
-
-Delay = TypeVar("Delay", int, float)
-
 _DOUBLINGS_MAX = 64
 """Limit of the exponent, which would overflow a float after about 1,000 attempts."""
 
 
-class Backoff(Generic[Delay]):
+class Backoff[Delay: (int, float)]:
     """A sequence of delays that starts at `initial` and doubles up to `maximum`, in any unit.
 
     An instance has no state, so it can be a module constant. The caller stores the current delay and adds any jitter.

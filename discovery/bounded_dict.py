@@ -1,19 +1,13 @@
 """A dict with a maximum size, which evicts its oldest entries."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable
-from typing import TypeVar
-
-Key = TypeVar("Key")
-Value = TypeVar("Value")
 
 DEFAULT_MAX_SIZE = 10_000
 """Default capacity. It equals the maximum size of a mesh, so a dict keyed by node evicts only former members."""
 
 
-class BoundedDict(OrderedDict[Key, Value]):
+class BoundedDict[Key, Value](OrderedDict[Key, Value]):
     """An ordered dict that keeps the `max_size` most recently assigned keys, oldest first."""
 
     def __init__(self, max_size: int = DEFAULT_MAX_SIZE) -> None:

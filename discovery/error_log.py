@@ -1,7 +1,5 @@
 """Logs caught exceptions at a level that depends on their type, for callers that must survive any exception."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections.abc import Iterable, Iterator

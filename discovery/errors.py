@@ -1,7 +1,5 @@
 """Base exceptions. The type identifies the source of an error, and whether any state has changed."""
 
-from __future__ import annotations
-
 
 class QuarterdeckError(Exception):
     """Base class of all Quarterdeck errors. The message is a single line for the user."""

@@ -4,8 +4,6 @@ This layer passes decrypted datagrams to the engine and executes its effects, in
 a process has exited.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import socket
@@ -187,7 +185,7 @@ async def _connect_once(addr: Addr) -> tuple[str, bool]:
             return "refused", False
         except ConnectionError:
             return "error", True
-        except (OSError, TimeoutError):
+        except OSError, TimeoutError:
             return "error", False
         try:
             async with asyncio.timeout(FIRST_BYTE_TIMEOUT_S):

@@ -3,8 +3,6 @@
 They are sent only over SSH connections, not by gossip.
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

@@ -4,8 +4,6 @@ A node is identified by its key: the id is the first 8 bytes of the public key, 
 with that key. Other nodes pin all 32 bytes; the id is only a short name.
 """
 
-from __future__ import annotations
-
 import base64
 import functools
 import re
@@ -131,7 +129,7 @@ def openssh_pub(line: str) -> bytes | None:
     """Returns the raw 32 bytes of a plain ed25519 key line; None for every other key or text."""
     try:
         return raw_ed25519(openssh_blob(line))
-    except (ValueError, IndexError):
+    except ValueError, IndexError:
         return None
 
 
@@ -148,6 +146,6 @@ def verify(pub: bytes, data: bytes, sig: bytes) -> bool:
     """Returns True if `sig` is the ed25519 signature of `data` by the raw 32-byte key `pub`. Never raises."""
     try:
         _public_key(pub).verify(sig, data)
-    except (InvalidSignature, ValueError, TypeError):
+    except InvalidSignature, ValueError, TypeError:
         return False
     return True

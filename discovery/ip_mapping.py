@@ -3,8 +3,6 @@
 Only the kernel sees that form. Everywhere else an address has a single text, so that equal addresses compare equal.
 """
 
-from __future__ import annotations
-
 MAPPED = "::ffff:"
 ANY_ADDRESS = frozenset({"", "::"})
 """Bind addresses that stand for all addresses of both families."""

@@ -8,8 +8,6 @@ Gateways and consoles are the regular candidates. In a mesh without them, a few 
 *outbids* a competing claim by issuing a new claim with a higher epoch.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping

@@ -3,8 +3,6 @@
 A claim is signed by its holder, so any node can forward it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from heapq import nsmallest
 from typing import Annotated
@@ -18,7 +16,7 @@ from discovery.member import U64
 
 CLAIM_MAX_BYTES = 300
 CLAIM_CONTEXT = b"quarterdeck/lease/1\0"
-Verify = Callable[[bytes, bytes, bytes], bool]
+type Verify = Callable[[bytes, bytes, bytes], bool]
 TIERS = {"gateway": 0, "console": 1}
 STAND_IN = 2
 """Tier of the fallback candidates, which hold the lease only if the mesh has no gateway or console."""
@@ -72,7 +70,7 @@ class SignedClaim(msgspec.Struct, frozen=True, array_like=True):
     sig: Annotated[bytes, Meta(min_length=64, max_length=64)]
 
 
-Weight = tuple[bool, bool, int, int, int]
+type Weight = tuple[bool, bool, int, int, int]
 
 _encode = msgspec.msgpack.Encoder().encode
 _claim = msgspec.msgpack.Decoder(Claim)

@@ -1,12 +1,10 @@
 """Effects of the publisher lease: the actions and events that `Lease.drain` returns to its caller."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 import msgspec
 
-Reason = Literal[
+type Reason = Literal[
     "claimed", "kept", "heard", "yielded", "expired", "gone", "released", "resigned", "unpublished", "paused"
 ]
 """The reason for a change of the lease, from this node's perspective.
@@ -75,4 +73,4 @@ class LeaseChanged(msgspec.Struct, frozen=True):
     is_holder: bool
 
 
-Effect = BroadcastClaim | SendClaim | PersistEpoch | PublishSummary | LeaseChanged
+type Effect = BroadcastClaim | SendClaim | PersistEpoch | PublishSummary | LeaseChanged

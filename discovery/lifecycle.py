@@ -3,8 +3,6 @@
 `TRANSITIONS` is the only table of legal transitions; a test compares docs/internals/design.md with it.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum, StrEnum
 from typing import NamedTuple
 

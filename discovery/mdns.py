@@ -6,8 +6,6 @@ strangers. A loopback address is never announced to another host. Failures are r
 for mDNS: a mesh works without it. zeroconf is imported late, in a thread, because it takes 40 ms and 6 MB.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import importlib
@@ -17,6 +15,9 @@ import re
 import socket
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
+
+lazy import ifaddr
+lazy from zeroconf.asyncio import AsyncServiceBrowser, AsyncServiceInfo
 
 from discovery.bounded_dict import BoundedDict
 from discovery.error_log import ignore_library_errors
@@ -38,7 +39,7 @@ MAX_REMEMBERED = 1024
 _ID = re.compile(r"[0-9a-f]{16}")
 _CLOSE_TIMEOUT_S = 0.5
 
-OnFound = Callable[[str, int, list[Addr]], None]
+type OnFound = Callable[[str, int, list[Addr]], None]
 """Called with `(mesh, node id, addresses)` for another node of any mesh that is new or has new addresses."""
 
 
@@ -112,8 +113,6 @@ class Mdns:
         if self._zeroconf is None:
             return
         if on and self._browser is None:
-            from zeroconf.asyncio import AsyncServiceBrowser
-
             self._browser = AsyncServiceBrowser(
                 self._zeroconf.zeroconf, [SERVICE], handlers=[self._on_service]
             )
@@ -175,8 +174,6 @@ class Mdns:
             task.add_done_callback(lambda _: self._requests.pop(name, None))
 
     async def _request_info(self, zeroconf: Any, name: str, node: int) -> None:
-        from zeroconf.asyncio import AsyncServiceInfo
-
         try:
             info = AsyncServiceInfo(SERVICE, name)
             if not await info.async_request(zeroconf, REQUEST_TIMEOUT_MS):
@@ -193,8 +190,6 @@ class Mdns:
         self._on_found(mesh, node, addrs)
 
     def _service_info(self, addrs: Sequence[Addr]) -> Any:
-        from zeroconf.asyncio import AsyncServiceInfo
-
         node = id_text(self._node)
         return AsyncServiceInfo(
             SERVICE,
@@ -236,8 +231,6 @@ def plan_advertising(addrs: Sequence[Addr]) -> tuple[list[Addr], list[str]]:
 
 
 def _local_ips() -> set[str]:
-    import ifaddr
-
     ips: set[str] = set()
     for adapter in ifaddr.get_adapters():
         # ifaddr reports an IPv6 address as (address, flow info, scope id).

@@ -4,8 +4,6 @@ Records are signed, so any node can forward them, and none can forge them. `supe
 records is current. Local observations, such as a death or the round-trip time, are only in `Member`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Annotated
@@ -31,13 +29,13 @@ LONGEST_INT = 2**62
 VERSION_MAX = 2**32 - 1
 """Highest record version; no node reaches it between two starts."""
 
-Addr = tuple[str, int]
+type Addr = tuple[str, int]
 """An IP address as text, and the port for both gossip (UDP) and SSH (TCP)."""
 
 U64 = Annotated[int, Meta(ge=0, le=LONGEST_INT)]
-Port = Annotated[int, Meta(ge=1, le=65535)]
-Short = Annotated[str, Meta(max_length=64)]
-Permille = Annotated[int, Meta(ge=0, le=1000)]
+type Port = Annotated[int, Meta(ge=1, le=65535)]
+type Short = Annotated[str, Meta(max_length=64)]
+type Permille = Annotated[int, Meta(ge=0, le=1000)]
 
 READ_ONLY = "read_only"
 """The `Record.restriction` of a read-only host."""

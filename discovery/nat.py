@@ -1,7 +1,5 @@
 """Determines which members are behind NAT, and which are publicly reachable. Pure."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 

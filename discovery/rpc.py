@@ -8,31 +8,21 @@ A request or response type is a `msgspec.Struct` or a `TypedDict`:
   it and `--json` can print it, and one invalid field doesn't hide the others.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from functools import wraps
-from typing import Generic, Protocol, TypedDict, TypeVar, cast, is_typeddict
+from typing import Protocol, TypedDict, cast, is_typeddict
 
 import msgspec
 
 from discovery.errors import RemoteError
-
-Request = TypeVar("Request")
-Response = TypeVar("Response")
-Caller = TypeVar("Caller")
-"""The link over which a request arrived."""
-Target_contra = TypeVar("Target_contra", contravariant=True)
-TunnelEnd = TypeVar("TunnelEnd")
-"""The serving end of a tunnel."""
 
 
 class Empty(TypedDict):
     """A request or response without fields."""
 
 
-class Declaration(Generic[Request, Response]):
+class Declaration[Request, Response]:
     """The name of an RPC method on the wire, with its request and response types."""
 
     __slots__ = ("name", "request", "response")
@@ -71,12 +61,12 @@ class Declaration(Generic[Request, Response]):
         return response
 
 
-class Method(Declaration[Request, Response]):
+class Method[Request, Response](Declaration[Request, Response]):
     """An RPC method with one response."""
 
     __slots__ = ()
 
-    def serve(
+    def serve[Caller](
         self, handler: Callable[[Caller, Request], Awaitable[Response]]
     ) -> dict[str, Callable[[Caller, object], Awaitable[object]]]:
         """Returns the entry for a link's method table, which decodes each request and calls `handler`."""
@@ -88,18 +78,18 @@ class Method(Declaration[Request, Response]):
         return {self.name: respond}
 
 
-class StreamMethod(Declaration[Request, Response]):
+class StreamMethod[Request, Response](Declaration[Request, Response]):
     """An RPC method that responds with a stream. `response` is the type of one item."""
 
     __slots__ = ()
 
-    def serve(
-        self, handler: Callable[[Caller, Request], AsyncGenerator[Response, None]]
-    ) -> dict[str, Callable[[Caller, object], AsyncGenerator[object, None]]]:
+    def serve[Caller](
+        self, handler: Callable[[Caller, Request], AsyncGenerator[Response]]
+    ) -> dict[str, Callable[[Caller, object], AsyncGenerator[object]]]:
         """Returns the entry for a link's method table, which decodes each request and calls `handler`."""
 
         @wraps(handler)
-        async def respond(caller: Caller, params: object) -> AsyncGenerator[object, None]:
+        async def respond(caller: Caller, params: object) -> AsyncGenerator[object]:
             async with contextlib.aclosing(handler(caller, self.decode_request(params))) as items:
                 async for item in items:
                     yield to_wire(item)
@@ -107,7 +97,7 @@ class StreamMethod(Declaration[Request, Response]):
         return {self.name: respond}
 
 
-class TunnelHandler(Generic[Caller, TunnelEnd]):
+class TunnelHandler[Caller, TunnelEnd]:
     """The handler of an RPC method that opens a two-way byte stream (tunnel).
 
     `serve(link, params, tunnel)` either raises to refuse, or calls `tunnel.accept()` and transfers data. The tunnel ends
@@ -120,7 +110,7 @@ class TunnelHandler(Generic[Caller, TunnelEnd]):
         self.serve = serve
 
 
-class TunnelMethod(Declaration[Request, Response]):
+class TunnelMethod[Request, Response](Declaration[Request, Response]):
     """An RPC method that opens a byte stream in both directions.
 
     `response` is the type of the value that the handler passes to `tunnel.accept`, or `type(None)`.
@@ -128,7 +118,7 @@ class TunnelMethod(Declaration[Request, Response]):
 
     __slots__ = ()
 
-    def serve(
+    def serve[Caller, TunnelEnd](
         self, handler: Callable[[Caller, Request, TunnelEnd], Awaitable[None]]
     ) -> dict[str, TunnelHandler[Caller, TunnelEnd]]:
         """Returns the entry for a link's method table, which decodes each request and calls `handler`."""
@@ -140,10 +130,10 @@ class TunnelMethod(Declaration[Request, Response]):
         return {self.name: TunnelHandler(respond)}
 
 
-class Call(Protocol[Target_contra]):
+class Call[Target_contra](Protocol):
     """A function that makes an RPC to another node, for components that don't manage connections themselves."""
 
-    def __call__(
+    def __call__[Request, Response](
         self, target: Target_contra, method: Method[Request, Response], request: Request, timeout_s: float, /
     ) -> Awaitable[Response]: ...
 

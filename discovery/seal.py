@@ -22,8 +22,6 @@ once each, late. That does no harm, because every layer above tolerates replays:
 version, leases by epoch and renewal, and proofs of life by a nonce.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import struct

@@ -4,8 +4,6 @@ An ed25519 key pair has an equivalent for X25519 (RFC 7748, section 4.1). libsod
 `crypto_sign_ed25519_pk_to_curve25519`.
 """
 
-from __future__ import annotations
-
 import hashlib
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey

@@ -5,8 +5,6 @@ signature is checked with an algorithm that fits the CA's key, and anything unkn
 PROTOCOL, PROTOCOL.certkeys and PROTOCOL.u2f.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import hashlib

@@ -5,8 +5,6 @@ carries the signer's public key or certificate; the caller must authorize that k
 PROTOCOL.u2f (hardware keys) and PROTOCOL.certkeys. SHA-1 is refused everywhere.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import hashlib

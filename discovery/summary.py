@@ -4,8 +4,6 @@ A summary is soft state. It is valid for `ttl_ms` from its creation, and a newer
 it. It is signed, so any node can forward it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Annotated
 
@@ -24,8 +22,8 @@ SUMMARY_TOPIC = 2
 STAND_IN_TOPIC = 4
 """Topics of notes: lease claims on a mesh's own pool, summaries on the backbone, and claims of stand-in nodes."""
 
-Permille = Annotated[int, Meta(ge=0, le=1000)]
-Count = Annotated[int, Meta(ge=0, le=1_000_000)]
+type Permille = Annotated[int, Meta(ge=0, le=1000)]
+type Count = Annotated[int, Meta(ge=0, le=1_000_000)]
 GRACE_MAX_S = 2**31
 
 

@@ -1,7 +1,5 @@
 """Reads from Linux's TCP_INFO how long ago a connection last received a packet."""
 
-from __future__ import annotations
-
 import socket
 import struct
 from typing import NamedTuple

@@ -4,8 +4,6 @@ A byte that is not UTF-8 is shown as an escape such as `\\xe9`. Decode a host's 
 `decode(errors="backslashreplace")`, and pass names that Python has already decoded through `os_text`.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import unicodedata

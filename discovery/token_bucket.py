@@ -1,7 +1,5 @@
 """A token bucket, which allows a burst and then a sustained rate. The caller passes the time in seconds."""
 
-from __future__ import annotations
-
 
 class TokenBucket:
     """A rate limiter that holds up to `burst` tokens, and starts full."""

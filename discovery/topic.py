@@ -1,14 +1,9 @@
 """In-process publish/subscribe, which lets a component emit events without depending on their consumers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
-from typing import Generic, ParamSpec
-
-P = ParamSpec("P")
 
 
-class Topic(Generic[P]):
+class Topic[**P]:
     """An event source that calls its subscribers synchronously, in the order of subscription."""
 
     def __init__(self) -> None:

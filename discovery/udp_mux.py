@@ -6,8 +6,6 @@ socket's error queue (Linux, IP_RECVERR) with the refusing address, but not with
 informed. A refusal is only a hint, which `swim` checks.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import logging
@@ -240,7 +238,7 @@ class UdpMux:
         for _ in range(RECEIVE_BATCH):
             try:
                 packet, source = sock.recvfrom(2048)
-            except (BlockingIOError, InterruptedError):
+            except BlockingIOError, InterruptedError:
                 break
             except OSError:
                 # An ICMP error for an earlier send makes the read fail. More datagrams may still be waiting.

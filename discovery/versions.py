@@ -3,18 +3,13 @@
 A mesh runs one version, except during an upgrade. Each node advertises its level: 8 for 0.8.0, 9 for 0.9.0.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING
 
 from discovery.errors import Refused
 from discovery.time_units import DAY_MS
 from discovery.wording import some_names
-
-if TYPE_CHECKING:
-    from discovery.member import Record
+lazy from discovery.member import Record
 
 LEVEL = 9
 OLDEST_PEER_LEVEL = 8

@@ -6,8 +6,6 @@ that isn't a list of messages is a `RemoteError`. Everything that is worth forgi
 subject, an ack by its sender, an accusation by its accuser. The rest (vitals, wants, nacks) changes nothing important.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from struct import Struct as Pack
 from typing import Annotated, Final
@@ -32,11 +30,11 @@ NOTES_MAX: Final = 512
 PAST_SAMPLES: Final = 60
 PAST_UNKNOWN: Final = 255
 
-NodeId = Annotated[int, Meta(ge=0)]
-Nonce = Annotated[int, Meta(ge=0)]
-Signature = Annotated[bytes, Meta(min_length=64, max_length=64)]
+type NodeId = Annotated[int, Meta(ge=0)]
+type Nonce = Annotated[int, Meta(ge=0)]
+type Signature = Annotated[bytes, Meta(min_length=64, max_length=64)]
 MAC_BYTES: Final = 16
-MacOrSignature = Annotated[bytes, Meta(min_length=MAC_BYTES, max_length=64)]
+type MacOrSignature = Annotated[bytes, Meta(min_length=MAC_BYTES, max_length=64)]
 
 
 class Message(msgspec.Struct, frozen=True, array_like=True):
@@ -208,7 +206,7 @@ class Note(Message, frozen=True, tag=15):
     age_ms: Annotated[int, Meta(ge=0, le=2**32 - 1)] = 0
 
 
-AnyMessage = (
+type AnyMessage = (
     Ping
     | Ack
     | PingRequest
@@ -240,7 +238,7 @@ class Tomb(msgspec.Struct, frozen=True, array_like=True):
     accusations: Annotated[list[Accuse], Meta(max_length=8)] = []
 
 
-Digest = Annotated[list[tuple[NodeId, U64, U64]], Meta(max_length=SYNC_ENTRIES_MAX)]
+type Digest = Annotated[list[tuple[NodeId, U64, U64]], Meta(max_length=SYNC_ENTRIES_MAX)]
 
 
 class SyncRequest(msgspec.Struct, frozen=True, array_like=True):

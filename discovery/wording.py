@@ -1,7 +1,5 @@
 """Formats counts, lists of names, durations and advice for use in messages. Pure."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 

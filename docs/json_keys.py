@@ -4,8 +4,6 @@ A test compares this table with real output. The keys of lists and nodes come fr
 object are written with a dot, named in the object's description, or described in NESTED.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Annotated, NamedTuple, get_args, get_origin
 

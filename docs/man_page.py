@@ -1,7 +1,5 @@
 """Prints the man page qd(1), generated from the help texts of all commands: `make man`."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Iterable, Iterator
 

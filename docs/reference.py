@@ -1,7 +1,5 @@
 """Writes the generated pages of docs/reference/ from the tables that the programs use: `make reference`."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path

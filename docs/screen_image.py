@@ -3,8 +3,6 @@
 Blocks, lines and Braille dots are drawn as shapes, as good terminals do, so that they join without gaps.
 """
 
-from __future__ import annotations
-
 import functools
 import sys
 
@@ -15,7 +13,7 @@ from rich.console import Console
 from rich.style import Style
 from rich.text import Text
 
-Rgb = tuple[int, int, int]
+type Rgb = tuple[int, int, int]
 
 WIDTH = 10
 HEIGHT = 20

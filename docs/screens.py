@@ -3,8 +3,6 @@
 Needs tmux and the font DejaVu Sans Mono. Takes about five minutes, and works best on an idle machine.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

@@ -1,7 +1,5 @@
 """MkDocs hooks that build the site from plain Markdown, without front matter or a second list of pages."""
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path

@@ -15,8 +15,6 @@ If you installed the agent yourself with pip, you can install this folder beside
 `entry_point = "counter"` instead of the command. `qd deploy` installs no pip, so there you need the command.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from typing import Any

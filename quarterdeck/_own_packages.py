@@ -1,7 +1,5 @@
 """Lets a daemon use the SDK although one of its files is named like a package of Quarterdeck, such as `agent.py`."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from collections.abc import Collection, Iterator

@@ -4,7 +4,7 @@
 `import *`, because the engine would add about 13 MiB to every daemon.
 """
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING  # noqa: TID251 - a lazy import would run outside `own_packages`
 
 from quarterdeck._own_packages import own_packages
 
@@ -52,8 +52,8 @@ else:
         if name not in ("EngineConfig", "EngineRuntime"):
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         with own_packages():
-            from agent.programs.engine_runtime import EngineRuntime
-            from agent.programs.reconciler.tuning import EngineConfig
+            from agent.programs.engine_runtime import EngineRuntime  # noqa: PLC0415
+            from agent.programs.reconciler.tuning import EngineConfig  # noqa: PLC0415
 
         globals().update(EngineConfig=EngineConfig, EngineRuntime=EngineRuntime)
         return globals()[name]

@@ -3,8 +3,6 @@
 Selects the tests that use such a fixture, and tears all fixtures down after each one. Global variables are not reset.
 """
 
-from __future__ import annotations
-
 import pytest
 from _pytest import runner
 

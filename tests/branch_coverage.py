@@ -1,7 +1,5 @@
 """Prints the table of `make coverage`: branch and line coverage per package, from coverage.py's JSON report on stdin."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections import Counter, defaultdict

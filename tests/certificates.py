@@ -1,7 +1,5 @@
 """Makes a certificate for the servers that tests start."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 

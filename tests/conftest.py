@@ -1,7 +1,5 @@
 """Settings and fixtures for all tests."""
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import gc
@@ -18,11 +16,12 @@ import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
-from tests import needs, virtual_clock
+from tests import lazy_imports, needs, virtual_clock
 from tests.run_once import RunOnce
 from tests.scheduling import MixedScheduling, sort_longest_first
 
 virtual_clock.install()  # before any test imports the product
+lazy_imports.follow_in_patches()
 
 # These imports run `ldconfig`, and a test on the virtual clock may not start a process.
 importlib.import_module("discovery.links.asyncssh_import")

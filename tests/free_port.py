@@ -1,7 +1,5 @@
 """Finds a port for a server that a test starts."""
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import random

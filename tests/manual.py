@@ -1,7 +1,5 @@
 """Finds pages and examples of the manual by their content, so that tests don't depend on where a section is."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from textwrap import dedent

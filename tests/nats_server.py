@@ -4,8 +4,6 @@ with NatsServer(tmp_path) as server:        # server.url, server.kill(), server.
 with nats_cluster(tmp_path) as servers:     # three servers, once they have a leader
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os
@@ -125,7 +123,7 @@ class NatsServer:
         try:
             with urllib.request.urlopen(url, timeout=1) as answer:
                 return dict(json.load(answer))
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return {}
 
     def leader_of(self, bucket: str) -> str | None:

@@ -8,8 +8,6 @@ If `CI` is set, a missing program fails the test instead, so that no test is ski
 lists the packages that `make test-all` and the tests on hosts lack.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

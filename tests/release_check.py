@@ -4,8 +4,6 @@ the same commit. Exits with 1 if a part fails.
 python -m tests.release_check [list | PART or PREFIX …]
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import subprocess

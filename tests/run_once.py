@@ -1,8 +1,6 @@
 """The option `--once FILE`, with which several runs of pytest share the tests. CI uses it to run each test once, although
 its first run skips the tests that need root or an optional program."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Distributes the test files among the workers, so that the processors stay busy while other tests wait for agents."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """A disk that doesn't respond, for tests that run in one process."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Documentation matches the code: links, names of modules, specs, the service unit and the table of states."""
 
-from __future__ import annotations
-
 import configparser
 import contextlib
 import importlib

@@ -1,7 +1,5 @@
 """Compares the manual with the source of the host tests that follow it. Those tests need root and take minutes."""
 
-from __future__ import annotations
-
 import ast
 
 import pytest

@@ -1,7 +1,5 @@
 """All output in the guides comes from `make guide-output`. tests/hosts/test_guide_output.py checks that it is current."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """Checks the examples of the manual that are neither `qd` commands nor specs, each with the program that reads it."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,12 +1,12 @@
-"""Tests which modules an agent does not import at its start."""
-
-from __future__ import annotations
+"""Tests which modules the programs don't import at their start, and that they can import them later."""
 
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+
+ROOT = Path(__file__).parents[1]
 
 CODE = """
 import sys
@@ -45,6 +45,24 @@ def test_agent_starts_without_the_modules_that_few_need() -> None:
     assert done.returncode == 0, done.stderr
 
 
+RESOLVE_ALL = """
+import importlib, pkgutil, types
+for package in ("discovery", "agent", "tui"):
+    for found in pkgutil.walk_packages([package], f"{package}."):
+        if found.name.endswith("__main__"):
+            continue
+        module = importlib.import_module(found.name)
+        for name, value in list(vars(module).items()):
+            if isinstance(value, types.LazyImportType):
+                getattr(module, name)
+"""
+
+
+def test_every_lazy_import_exists() -> None:
+    done = subprocess.run([sys.executable, "-c", RESOLVE_ALL], cwd=ROOT, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+
+
 def test_version_and_help_load_no_library_but_click() -> None:
     code = (
         "import sys, tui.cli; tui.cli.main(['--version']); tui.cli.main(['--help']);"
@@ -73,7 +91,7 @@ def test_views_are_imported_at_their_first_use() -> None:
 
 def test_command_monitor_loads_neither_subprocess_nor_enum() -> None:
     code = "import sys, command_monitor; sys.exit(' '.join({'subprocess', 'enum', 're'} & set(sys.modules)) or 0)"
-    folder = Path(__file__).parents[1] / "agent/exec"
+    folder = ROOT / "agent/exec"
     done = subprocess.run(
         [sys.executable, "-ESB", "-c", code], cwd=folder, capture_output=True, text=True, timeout=60
     )

@@ -1,7 +1,5 @@
 """No message or page advises installing Quarterdeck by name: on a package index, that name may be anybody's."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 

@@ -1,7 +1,5 @@
 """Tests that `make setup` installs exactly the locked packages, and that importing our modules prints nothing."""
 
-from __future__ import annotations
-
 import importlib.metadata
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """The guard against writes on the event loop sees each kind of write, and ignores reads and other threads."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

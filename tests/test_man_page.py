@@ -1,7 +1,5 @@
 """Tests the generated man page."""
 
-from __future__ import annotations
-
 import re
 import runpy
 from pathlib import Path

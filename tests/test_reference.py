@@ -1,7 +1,5 @@
 """Tests that the generated reference is current, and that readers can find every name of the product in it."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 

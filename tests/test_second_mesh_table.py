@@ -1,7 +1,5 @@
 """Every list, view, verb and console action has a row in `tests/hosts/second_mesh_table.py`. Needs no hosts."""
 
-from __future__ import annotations
-
 from agent.protocol.lists import LISTS
 from agent.protocol.ops.message import VERBS
 from agent.views.registry import VIEWS

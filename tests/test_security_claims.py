@@ -3,8 +3,6 @@
 A claim is a part of a "Can't" cell. To add one to the page, add it here with its test.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 

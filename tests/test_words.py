@@ -1,8 +1,6 @@
 """Checks the words of the manual, the help, the console and the messages. Code and pages for developers may use more
 terms, such as incarnation and replica."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

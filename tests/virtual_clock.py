@@ -6,8 +6,6 @@ are real: the clock stands still while a socket is ready, another thread runs, o
 tell when a process in the background has finished its work, so tests that start one have the mark `real_time`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools
@@ -131,7 +129,7 @@ def _switches_if_all_sleep() -> dict[str, bytes] | None:
         try:
             with open(f"/proc/self/task/{task}/status", "rb", buffering=0) as file:  # noqa: PTH123
                 status = file.read(8192)
-        except (FileNotFoundError, ProcessLookupError):
+        except FileNotFoundError, ProcessLookupError:
             return None
         if b"\nState:\tS" not in status:
             return None

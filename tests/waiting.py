@@ -1,19 +1,16 @@
 """The functions with which tests wait for a condition."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import time
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 DEFAULT_WAIT_S = 120.0
 """Default timeout. Long, because only a failing test reaches it, and a busy machine is slow."""
 PAUSE_FACTOR = 4
 """A pause lasts at least this many times as long as the check before it, to leave processor time to the code under test."""
 
-T = TypeVar("T")
 Description = str | Callable[[], str]
 
 
@@ -39,7 +36,7 @@ def wait_until(
         time.sleep(max(step_s, pause_factor * check_s))
 
 
-def eventually(assertion: Callable[[], T], timeout_s: float = DEFAULT_WAIT_S) -> T:
+def eventually[T](assertion: Callable[[], T], timeout_s: float = DEFAULT_WAIT_S) -> T:
     """Repeats a function until it raises no AssertionError, and returns its result. Raises the last error after
     `timeout_s`. Use this for state that spreads between processes, where waiting for one fact doesn't imply the next.
 

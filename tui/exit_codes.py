@@ -1,12 +1,13 @@
 """Turns errors into one line on stderr and an exit status."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
+lazy import difflib
 
 from discovery.errors import LocalError, QuarterdeckError, Refused, Unreachable
 from discovery.wording import with_advice
+lazy from agent.protocol.ops.message import NOT_AUTHORISED_CODES
+lazy from discovery.text import clean, error_text
 
 OK, FAILED, USAGE, UNREACHABLE, NOT_AUTHORISED, TIMED_OUT, STALE = range(7)
 MEANINGS = {
@@ -67,8 +68,6 @@ def as_usage_error(subject: str, expected: type[Exception] = ValueError) -> Iter
 
 
 def refusal_status(code: str) -> int:
-    from agent.protocol.ops.message import NOT_AUTHORISED_CODES  # late: `qd --help` needs no operation
-
     if code in NOT_AUTHORISED_CODES | LOGIN_CODES:
         return NOT_AUTHORISED
     if code in NAME_CODES:
@@ -99,8 +98,6 @@ def error_line(text: str, status: int, command: str | None, code: str | None = N
 
     The advice depends on the refusal `code`, which is printed too, or else on the exit status.
     """
-    from discovery.text import clean, error_text
-
     sentence = " ".join(clean(error_text(text)).split()).rstrip(".") or "failed"
     if ": " not in sentence:
         sentence = f"{command or 'command line'}: {sentence}"
@@ -110,7 +107,5 @@ def error_line(text: str, status: int, command: str | None, code: str | None = N
 
 def closest_match(word: str, candidates: Iterable[str]) -> str | None:
     """Returns the candidate that is most similar to a mistyped word, or None if none is similar."""
-    import difflib
-
     matches = difflib.get_close_matches(word.lower(), sorted(candidates), n=1, cutoff=SIMILARITY_MIN)
     return matches[0] if matches else None

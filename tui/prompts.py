@@ -1,7 +1,5 @@
 """Interactive prompts. They appear on the terminal even if the output is piped, and Ctrl+C cancels them immediately."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import signal
@@ -60,7 +58,7 @@ def _interruptible() -> Iterator[None]:
     previous_handler = signal.signal(signal.SIGINT, signal.default_int_handler)
     try:
         yield
-    except (KeyboardInterrupt, click.Abort):
+    except KeyboardInterrupt, click.Abort:
         click.echo(err=True)  # ends the line of the question
         raise click.Abort from None
     finally:

@@ -10,8 +10,6 @@ incident. All other services get plain text without markup, truncated to their l
 During an upgrade, the running agent of the previous release starts this module by name.
 """
 
-from __future__ import annotations
-
 import bisect
 import contextlib
 import html
@@ -26,10 +24,13 @@ import time
 from collections.abc import Callable
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import Any, NoReturn
 
 import msgspec
 import requests
+lazy import apprise
+lazy from apprise import NotifyBase
+lazy from apprise.plugins import N_MGR
 
 from agent.alerts.deliver.incidents import (
     CLOSED_BY_ALIAS,
@@ -45,9 +46,7 @@ from agent.alerts.deliver.sessions import STORE_MAX_CHARS, STORE_PREFIX
 from agent.alerts.records.send_attempt import TEST_ID, SendFailure, SendRequest
 from agent.secrets.contact_url import PING_SCHEMES, scheme_of, url_problem
 from agent.system.network.root_certificates import trust_host_and_mozilla
-
-if TYPE_CHECKING:
-    from agent.alerts.deliver.apprise_store import AppriseStore
+lazy from agent.alerts.deliver.apprise_store import AppriseStore
 
 MARKDOWN_CHATS = ("discord", "guilded", "fluxer", "mmost", "mattermost", "zulip", "ryver", "nctalk")
 """Services that read every text as Markdown, though Apprise sends them plain text."""
@@ -131,8 +130,6 @@ def main() -> int:
 
 def _open_store(request: SendRequest) -> AppriseStore | None:
     """Restores Apprise's cache of login sessions from the request; None if the request has no such cache."""
-    from agent.alerts.deliver.apprise_store import AppriseStore  # late: a ping doesn't need Apprise
-
     return None if request.store is None else AppriseStore(request.store)
 
 
@@ -193,7 +190,7 @@ def by_apprise(
 
     Returns the failure, or None on success.
     """
-    import apprise  # noqa: F401  # late, because a ping doesn't need it, but before `watch` takes over Apprise's logger
+    import apprise  # noqa: F401, PLC0415 - must load before `watch` takes over its logger
 
     with watch.watching():
         service = _configured_service(request.url)
@@ -213,8 +210,6 @@ def by_apprise(
 
 def _configured_service(url: str, **sender_names: Any) -> Any:
     """Returns the Apprise service for a URL, with the agent's timeouts and without retries; None for an invalid URL."""
-    import apprise
-
     asset = apprise.AppriseAsset(async_mode=False, **sender_names)
     if scheme_of(url) in ("ntfy", "ntfys"):
         # The phone would download Apprise's default icon from GitHub, even with a self-hosted server.
@@ -276,8 +271,6 @@ def _fitted_body(request: SendRequest, service: Any, scheme: str, escape: Callab
 
 
 def _notify(service: Any, targets: SendTargets, title: str, body: str, kind: str) -> bool:
-    import apprise
-
     sender = apprise.Apprise(service, asset=service.asset)
     with targets.following(service):
         return bool(
@@ -290,8 +283,6 @@ def service_of(url: str, asset: Any) -> Any:
 
     `Apprise.instantiate` is only the fallback: it imports all plugins, which doubles the time and memory per message.
     """
-    import apprise
-
     plugin = plugin_of(scheme_of(url))
     if plugin is None or not plugin.enabled:
         return apprise.Apprise.instantiate(url, asset)
@@ -310,8 +301,6 @@ def plugin_of(scheme: str) -> Any:
 
     The plugin's module name is derived from the scheme. Returns None if that finds no plugin.
     """
-    from apprise import NotifyBase
-
     for name in (scheme, scheme.removesuffix("s")):
         try:
             module = importlib.import_module(f"apprise.plugins.{MODULES.get(name, name)}")
@@ -326,8 +315,6 @@ def plugin_of(scheme: str) -> Any:
 
 def why_unusable(url: str) -> str:
     """Returns an error message, with advice, for a URL that Apprise rejects."""
-    from apprise.plugins import N_MGR
-
     scheme = scheme_of(url)
     if scheme in PING_SCHEMES:
         return (

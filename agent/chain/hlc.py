@@ -7,8 +7,6 @@ Wall clocks can be wrong by hours, but a later decision must still override an e
 carry a second stamp, `after`, which sorts it after future-dated records that its node had already received.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 

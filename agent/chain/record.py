@@ -7,8 +7,6 @@ In place of a previous hash, the first record has a hash of the writer's key (`g
 another writer's chain therefore fail verification.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable
 from typing import Annotated, Any
@@ -28,9 +26,9 @@ DAMAGE_KIND = "chain.damage"
 """Kind of the record in which a writer declares that it has lost the records numbered `first` to `last`."""
 RECORD_MAX_BYTES = 256 * 1024
 
-Hash = Annotated[bytes, Meta(min_length=32, max_length=32)]
-Number = Annotated[int, Meta(ge=0, le=2**62)]
-Reason = Annotated[str, Meta(max_length=4096)]
+type Hash = Annotated[bytes, Meta(min_length=32, max_length=32)]
+type Number = Annotated[int, Meta(ge=0, le=2**62)]
+type Reason = Annotated[str, Meta(max_length=4096)]
 
 
 class EmptyRecord(RemoteError):
@@ -75,7 +73,7 @@ class Gated(msgspec.Struct, frozen=True, tag="gated", array_like=True):
     until_ms: Number | None = None
 
 
-Disposition = Dispatched | Failed | Gated
+type Disposition = Dispatched | Failed | Gated
 DISPATCHED = Dispatched()
 
 

@@ -4,22 +4,19 @@ Both the journal (`journal_log`) and the store of replicated feeds (`feed_store`
 a time may use a `ChainFile`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os
 import sqlite3
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
 
+from agent.system.files.sqlite_uri import reader_uri
 from discovery.error_log import log_and_ignore
 from discovery.errors import LocalError
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 CACHE_PRAGMA = "PRAGMA cache_size=-128"
 """Limits the page cache of a connection to 128 KiB. The system caches the pages that are read often."""
@@ -66,7 +63,7 @@ def read_only_uri(path: Path) -> str:
     wal = Path(f"{path}-wal")
     has_wal = wal.exists() and wal.stat().st_size > 0
     option = "readonly_shm" if has_wal else "immutable"
-    return f"{path.absolute().as_uri()}?mode=ro&{option}=1"
+    return f"{reader_uri(path)}&{option}=1"
 
 
 class ChainFile:
@@ -113,7 +110,7 @@ class ChainFile:
         self.synchronous = ""
         return self.db
 
-    def run_transaction(self, work: Callable[[], T], *, durable: bool) -> T:
+    def run_transaction[T](self, work: Callable[[], T], *, durable: bool) -> T:
         """Runs `work` in one transaction, and rolls back if it raises.
 
         If `durable`, the data is on disk when this returns.

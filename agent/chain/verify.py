@@ -10,8 +10,6 @@ Two different signed records with the same number are a fork. Each node keeps it
 marker that abandons the disputed numbers and continues above them (`agent.chain.replication.forks`).
 """
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 from collections.abc import Callable, Iterable
@@ -49,16 +47,16 @@ NUMBERS_PER_MINUTE = 64
 EPOCH_MINUTE = 28_927_000
 """Start of the count in `unused_number`, in minutes since 1970. It is in 2024, before any record was written."""
 
-Pub = Annotated[bytes, Meta(min_length=32, max_length=32)]
-Hash = Annotated[bytes, Meta(min_length=32, max_length=32)]
-Number = Annotated[int, Meta(ge=0, le=NUMBER_MAX)]
-Blob = Annotated[bytes, Meta(max_length=RECORD_MAX_BYTES)]
-Sig = Annotated[bytes, Meta(max_length=64)]
-Span = tuple[Number, Number]
+type Pub = Annotated[bytes, Meta(min_length=32, max_length=32)]
+type Hash = Annotated[bytes, Meta(min_length=32, max_length=32)]
+type Number = Annotated[int, Meta(ge=0, le=NUMBER_MAX)]
+type Blob = Annotated[bytes, Meta(max_length=RECORD_MAX_BYTES)]
+type Sig = Annotated[bytes, Meta(max_length=64)]
+type Span = tuple[Number, Number]
 """An inclusive range of record numbers."""
-Row = tuple[Blob, Sig]
+type Row = tuple[Blob, Sig]
 """An encoded record and its signature."""
-Verify = Callable[[bytes, bytes, bytes], bool]
+type Verify = Callable[[bytes, bytes, bytes], bool]
 
 
 class RecordRef(NamedTuple):

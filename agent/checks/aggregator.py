@@ -1,11 +1,8 @@
 """Collects probe results and heartbeat runs from all hosts, and computes each check's state and history. No I/O."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable, Mapping, Set
 from math import inf
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -32,9 +29,9 @@ from agent.protocol.lists.checks import DISABLED, DOWN, PENDING, UNKNOWN
 from agent.spec.check_rules import period_ms
 from agent.spec.spec_file import CheckSpec
 from agent.system.clocks.host_time import ClockStep
+lazy from agent.checks import command_verdict
 
 logger = logging.getLogger(__name__)
-Report = TypeVar("Report")
 
 SETTLE_S = 5.0
 """Time that a new or reconnected aggregator waits for the reports of all hosts before it trusts incomplete data."""
@@ -324,8 +321,6 @@ class Aggregator:
 
     def _evaluate_command(self, status: CheckStatus, now: Now) -> Verdict:
         """Returns the state of a command check, and stores the state on each of its hosts."""
-        from agent.checks import command_verdict  # late: only a mesh with command checks needs it
-
         check = status.check
         results = self._commands.get(check.name, {})
         states = command_verdict.host_states(
@@ -422,7 +417,7 @@ def _tracked_hosts(history: History) -> object:
     return history.failed, history.reached, len(history.required), expected_hosts(history).keys()
 
 
-def _prune(
+def _prune[Report](
     reports: dict[str, dict[str, Report]],
     kept: Mapping[str, Set[str]],
 ) -> None:

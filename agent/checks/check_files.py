@@ -1,13 +1,10 @@
 """Saves check histories and heartbeat runs to disk, and reads them after a restart."""
 
-from __future__ import annotations
-
 import logging
 import shutil
 import zlib
 from collections.abc import Callable, Container, Iterator
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -18,7 +15,6 @@ from agent.system.files.disk_threads import write_in_order, write_later
 from agent.system.files.small_files import write_file
 
 logger = logging.getLogger(__name__)
-Content = TypeVar("Content")
 
 ARCHIVE = "days"
 WHOLE = "history"
@@ -64,7 +60,9 @@ class CheckFiles:
                 history.archive = archives.get(name, b"")
             yield stored
 
-    def _decode(self, name: str, content_type: type[Content], expected: Container[str]) -> Content | None:
+    def _decode[Content](
+        self, name: str, content_type: type[Content], expected: Container[str]
+    ) -> Content | None:
         try:
             content = zlib.decompress((self._folder / name).read_bytes())
             self._names.add(name)

@@ -1,15 +1,12 @@
 """Performs the I/O of checks on one node: probes, DNS lookups, updates to peers and saving. `CheckNode` makes the
 decisions."""
 
-from __future__ import annotations
-
 import asyncio
 import ipaddress
 import logging
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from math import inf
-from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -41,11 +38,10 @@ from discovery.lifecycle import State
 from discovery.member import Member, Record
 from discovery.nat import is_public, public_hosts
 from discovery.swim import Swim
-
-if TYPE_CHECKING:
-    from agent.checks.command_tasks import CommandTasks
-    from agent.host.services.host_services import HostServices
-    from agent.host.services.service import Service
+lazy from agent.checks.command_tasks import CommandTasks
+lazy from agent.host.services.host_services import HostServices
+lazy from agent.host.services.service import Service
+lazy from agent.mesh.network.probe import probe, resolve
 
 logger = logging.getLogger(__name__)
 
@@ -309,15 +305,11 @@ class CheckLoop:
 
     def _run_commands(self, due: Sequence[CheckSpec]) -> None:
         if due and self._commands is None:
-            from agent.checks.command_tasks import CommandTasks  # late: most hosts run no command
-
             self._commands = CommandTasks(self.node, self._tasks, self._wake.set)
         if self._commands is not None:
             self._commands.update(due)
 
     async def probe(self, target: Target) -> ProbeResult:
-        from agent.mesh.network.probe import probe  # late: only hosts that probe need it
-
         check = target.check
         secrets = self._context.folder.secrets
         headers = []
@@ -374,8 +366,6 @@ class CheckLoop:
         interfaces = list[str]()
 
         async def look_up() -> None:
-            from agent.mesh.network.probe import resolve
-
             for name in waiting:
                 found[name] = (await resolve(name, LOOKUP_TIMEOUT_S))[:ADDRESSES_MAX]
 

@@ -1,12 +1,10 @@
 """The interface through which the rest of the agent uses checks. To save memory, most of this package is imported only
 once the spec has a check."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Collection, Iterable, Mapping
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 import msgspec
 
@@ -39,15 +37,13 @@ from discovery.links import Handler, Link
 from discovery.member import Member
 from discovery.rpc import Empty
 from discovery.swim import Swim
-
-if TYPE_CHECKING:
-    from agent.chain.admin.admin_state import Acked
-    from agent.checks.check_loop import CheckLoop
-    from agent.checks.check_methods import CheckMethods
-    from agent.checks.heartbeat_inbox import HeartbeatInbox
-    from agent.checks.own_commands import OwnCommands
-    from agent.checks.ping_inbox import PingInbox
-    from agent.checks.reports import Runs
+lazy from agent.chain.admin.admin_state import Acked
+lazy from agent.checks.check_loop import CheckLoop
+lazy from agent.checks.check_methods import CheckMethods
+lazy from agent.checks.heartbeat_inbox import HeartbeatInbox, RunStore
+lazy from agent.checks.own_commands import OwnCommands
+lazy from agent.checks.ping_inbox import PingInbox
+lazy from agent.checks.reports import Runs
 
 logger = logging.getLogger(__name__)
 
@@ -97,8 +93,6 @@ class CheckManager:
             return
         logger.debug("applying a spec with %s checks", len(checks))
         if checks and self._running is None:
-            from agent.checks.check_methods import CheckMethods
-
             self._running = CheckMethods(self._make_loop(), self._fanout)
         if self._running is not None and checks:
             self._running.loop.set_checks(spec.check)
@@ -122,8 +116,6 @@ class CheckManager:
             each.heartbeat is not None for each in self._checks.values()
         )
         if wanted and self._inbox is None:
-            from agent.checks.heartbeat_inbox import HeartbeatInbox, RunStore
-
             self._inbox = HeartbeatInbox(
                 self._context, RunStore(self.heartbeat, self.own_runs, self.put_runs), self._removal
             )
@@ -139,7 +131,6 @@ class CheckManager:
         if not with_token or self._context.settings.metrics is None:
             self.pings = None
             return
-        from agent.checks.ping_inbox import PingInbox
 
         if self.pings is None:
             self.pings = PingInbox(self._require().loop, self._context.folder.secrets, self._tasks)
@@ -198,8 +189,6 @@ class CheckManager:
 
     def own_runs(self, name: str) -> Runs:
         """Returns the runs of a heartbeat's job that were reported to this host."""
-        from agent.checks.reports import Runs
-
         loop = self._require().loop
         return loop.node.aggregator.runs.get(name, {}).get(loop.me, Runs())
 

@@ -1,7 +1,5 @@
 """Handles requests about checks, and forwards them to the aggregators and probing hosts where needed."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -2,13 +2,11 @@
 
 `check_loop` performs the I/O; `tests/sim/checks` runs seeded simulations against this code."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable, Mapping, Sequence
 from functools import cache, partial
 from math import inf
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -30,9 +28,7 @@ from agent.spec.check_rules import every_ms
 from agent.spec.spec_file import CheckSpec
 from agent.system.clocks.host_time import STEP_MIN_MS, ClockStep
 from discovery.bounded_dict import BoundedDict
-
-if TYPE_CHECKING:
-    from agent.checks.own_commands import Outcome, OwnCommands
+lazy from agent.checks.own_commands import Outcome, OwnCommands
 
 logger = logging.getLogger(__name__)
 
@@ -428,8 +424,6 @@ class CheckNode:
     def _plan_commands(self, now_s: float) -> None:
         checks = self._own_commands(self.aggregator.roster)
         if checks and self.commands is None:
-            from agent.checks.own_commands import OwnCommands  # late: most hosts run no command
-
             self.commands = OwnCommands()
         if self.commands is not None:
             self.commands.assign(checks, now_s)

@@ -1,7 +1,5 @@
 """Builds the rows of `qd checks` from an aggregator's data. No I/O."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator
 from functools import cache, partial
@@ -31,11 +29,12 @@ from agent.protocol.lists.checks import (
     uptime_of,
 )
 from agent.protocol.lists.listing import Query
+lazy from agent.checks.command_rows import with_command_results
 
 RECENT_RECOVERY_S = 30.0
 """Time for which a recovered check stays in the brief listing, which otherwise omits healthy checks."""
 NAMES_MAX = 8
-Place = tuple[str, str]
+type Place = tuple[str, str]
 """The destination of a check's probes: `address:port`, and the `on` selector of the hosts that probe it."""
 
 
@@ -104,8 +103,6 @@ def _with_state_details(
 ) -> ListedCheck:
     """Adds details to a check's row: per-host results for a command check, or else the outage if it is down."""
     if status.check.command and status.check.enabled:
-        from agent.checks.command_rows import with_command_results  # late: few meshes need it
-
         return with_command_results(row, status, aggregator.roster, is_absent, now)
     if status.verdict.state == DOWN:
         return _with_outage(row, status, _fault(status, names_at), now)

@@ -1,12 +1,12 @@
 """Defines the state that an aggregator keeps for each check, and what an edit of the check does to it. No I/O."""
 
-from __future__ import annotations
+from __future__ import annotations  # noqa: TID251
 
 import zlib
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from math import inf
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from agent.checks.history import History
 from agent.checks.pauses import PauseSpan
@@ -16,9 +16,7 @@ from agent.protocol.lists.checks import COMMAND, PENDING
 from agent.protocol.ops.endpoint import parse_check_url
 from agent.spec.spec_file import CheckSpec
 from agent.text.masking import Source, mask
-
-if TYPE_CHECKING:
-    from agent.checks.command_verdict import HostState
+lazy from agent.checks.command_verdict import HostState
 
 WAITING = "not all reports have come yet"
 """Reason shown for a check whose state is unknown because the aggregator is still waiting for reports."""

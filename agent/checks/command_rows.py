@@ -1,7 +1,5 @@
 """Adds the hosts of a command check, and their results, to its row in `qd checks`. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from msgspec.structs import replace

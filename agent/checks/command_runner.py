@@ -1,7 +1,5 @@
 """Runs the command of a check, and interprets its exit status and output as those of a Nagios plug-in."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import fcntl

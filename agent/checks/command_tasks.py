@@ -1,7 +1,5 @@
 """Starts a task for each due command check, and cancels the runs that a spec change has made obsolete."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """Computes the state of a command check from the results of its hosts. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from math import inf
 from typing import NamedTuple

@@ -2,8 +2,6 @@
 
 An archive is limited by its number of days and not by their age, so that a wrong clock can't erase it."""
 
-from __future__ import annotations
-
 import struct
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator

@@ -3,8 +3,6 @@
 Hosts that have reported in the same three periods in a row each run the job. A job that moves overlaps for less time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Receives the reports of `qd heartbeat` on this host. Used only while the spec has a heartbeat."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import grp

@@ -1,7 +1,5 @@
 """Adds a heartbeat's last failure, and the host that receives its pings, to its row in `qd checks`. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Merges the reports of `qd heartbeat` into a host's record of a job's runs. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Container
 from functools import partial
 

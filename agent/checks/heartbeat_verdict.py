@@ -1,7 +1,5 @@
 """Computes a heartbeat's state from the job runs that hosts have reported. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Mapping
 from functools import lru_cache
 from typing import NamedTuple

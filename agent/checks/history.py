@@ -2,8 +2,6 @@
 
 Individual probes aren't stored. The histories of two aggregators can be merged in any order, and repeatedly."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator
 from typing import NamedTuple

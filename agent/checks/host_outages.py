@@ -1,7 +1,5 @@
 """Decides whether the outage of a host, or a network partition, may explain why a check is down. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from math import inf
 

@@ -2,8 +2,6 @@
 
 All aggregators see each change, but only one, the reporter, records the event. Alerts don't read these events."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Set
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The check updates that hosts send to each other, and the per-peer queue for them. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from math import inf
@@ -13,7 +11,7 @@ from agent.checks.history import History
 from agent.checks.reports import CommandResult, HostView, NodeId, Probed, Runs, UnixMs
 from discovery.backoff import Backoff
 
-Item = tuple[Literal["view", "result", "command", "runs", "history"], str, str]
+type Item = tuple[Literal["view", "result", "command", "runs", "history"], str, str]
 """Key of a queued value: its kind, the check name, and for runs the host id. The value is read when it is sent."""
 VIEW: Item = ("view", "", "")
 WEIGHTS = {"view": 400, "result": 1, "command": 2, "runs": 20, "history": 30}

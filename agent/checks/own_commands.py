@@ -1,7 +1,5 @@
 """Schedules one host's command checks, and applies their `failures` threshold. No I/O."""
 
-from __future__ import annotations
-
 import logging
 import zlib
 from collections import Counter

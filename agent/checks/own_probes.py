@@ -5,8 +5,6 @@ responds. The failure counts only if it repeats, and something else on the inter
 repeat: another check, any verified TLS response, or a request to a "witness" (a node with a public address). If nothing
 works, the uplink is down."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable
 from dataclasses import dataclass, field

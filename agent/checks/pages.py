@@ -1,7 +1,5 @@
 """Transfers the list of checks between nodes in pages, because a thousand rows may not fit into one response."""
 
-from __future__ import annotations
-
 import msgspec
 
 from agent.mesh.federation.fanout import Fanout

@@ -1,7 +1,5 @@
 """Computes whether a check is in its scheduled maintenance window (the spec key `pause`). No I/O."""
 
-from __future__ import annotations
-
 from math import inf
 from typing import NamedTuple
 

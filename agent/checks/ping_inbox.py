@@ -1,8 +1,6 @@
 """Receives heartbeat reports over HTTP (ping URLs), and stores them as this host's runs. Used only while a heartbeat
 has a `token`."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import logging

@@ -1,7 +1,5 @@
 """Matches the listening ports of this host with the checks that connect to them, for `qd ports` and `qd suggest`."""
 
-from __future__ import annotations
-
 import ipaddress
 import os
 from collections.abc import Collection, Iterable, Iterator, Sequence

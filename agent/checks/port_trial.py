@@ -1,7 +1,5 @@
 """Detects the protocol of a local port with at most three connections, and suggests a check that would pass there."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ipaddress

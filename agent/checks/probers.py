@@ -2,8 +2,6 @@
 
 Every host computes the same choice from the members and their network information, so no coordinator is needed."""
 
-from __future__ import annotations
-
 import hashlib
 import ipaddress
 import zlib

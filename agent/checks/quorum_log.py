@@ -4,8 +4,6 @@ An aggregator has a quorum while it sees more than half of the hosts. A change t
 dropped if another aggregator had a quorum at that time. If none had, the change is the only evidence, and stays.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from itertools import zip_longest
 

@@ -1,7 +1,5 @@
 """Keeps the history of a removed check for 30 days, in case the check is added again. No I/O."""
 
-from __future__ import annotations
-
 from agent.checks.history import DAYS, History
 from agent.system.clocks.steady_clock import retention
 from discovery.time_units import DAY_MS

@@ -1,7 +1,5 @@
 """Types of the probe results and job runs that hosts exchange and store, and of a check's computed state."""
 
-from __future__ import annotations
-
 from typing import Annotated, NamedTuple
 
 import msgspec
@@ -16,8 +14,8 @@ FRESH_PERIODS = 3
 """Number of probe intervals after which a result is too old to use."""
 NAMED = 3
 """Maximum number of hosts or addresses named in the reason for a check's state."""
-UnixMs = Annotated[int, Meta(ge=0, le=2**53)]
-NodeId = Annotated[str, Meta(pattern=r"^[0-9a-f]{16}\Z")]
+type UnixMs = Annotated[int, Meta(ge=0, le=2**53)]
+type NodeId = Annotated[str, Meta(pattern=r"^[0-9a-f]{16}\Z")]
 
 
 class FailedRun(msgspec.Struct, frozen=True):

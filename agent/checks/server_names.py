@@ -1,7 +1,5 @@
 """Reads the virtual hosts of nginx, Apache and Caddy from their configuration files. Runs in a short-lived process."""
 
-from __future__ import annotations
-
 import contextlib
 import fnmatch
 import os

@@ -1,7 +1,5 @@
 """Suggests a check for each virtual host of a web server. A check of the port alone sees only the default site."""
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Iterable

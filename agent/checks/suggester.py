@@ -1,7 +1,5 @@
 """Proposes a check for each port of this host that no check of the spec covers."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """Computes the state of a URL check from the results of the probing hosts. No I/O."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Container, Iterable, Sequence
 
@@ -14,7 +12,7 @@ from agent.spec.check_rules import FAILURES
 from agent.spec.secret_rights import may_use_secrets
 from discovery.wording import some_names
 
-NamedResult = tuple[str, Probed]
+type NamedResult = tuple[str, Probed]
 """The name of a probing host, and that host's result."""
 
 

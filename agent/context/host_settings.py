@@ -1,10 +1,7 @@
 """The effective settings of a node: its own, merged with the spec's `[[host]]` entries that select the node."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
@@ -13,9 +10,7 @@ from agent.protocol.settings import option_parsers
 from agent.protocol.settings.config import Settings
 from agent.spec.selector import SelectableNode, read_selector
 from discovery.topic import Topic
-
-if TYPE_CHECKING:
-    from agent.spec.spec_file import HostSpec
+lazy from agent.spec.spec_file import HostSpec
 
 logger = logging.getLogger(__name__)
 

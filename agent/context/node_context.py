@@ -1,7 +1,5 @@
 """The settings and resources that are created when a node starts, and passed to each of its components."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

@@ -4,8 +4,6 @@ The folder holds the data that survives a restart: the node's key, its journal, 
 the next process.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import errno
@@ -32,6 +30,7 @@ from agent.system.runtime.event_log import KEYS
 from discovery.error_log import log_and_ignore
 from discovery.errors import LocalError
 from discovery.identity import Identity, default_name, id_text, openssh_pub
+lazy from agent.system.home.hanging import hanging_text, is_hanging
 
 logger = logging.getLogger(__name__)
 
@@ -234,7 +233,6 @@ def _already_running(home: Home, mesh: str, node: str, entry: RunEntry | None = 
             entry = next((e for e in home.running() if pub and base64.b64decode(e.pub) == pub), None)
     if entry is None:
         return LocalError(f"node {node} of mesh {mesh}: already running; start this one with another --name")
-    from agent.system.home.hanging import hanging_text, is_hanging  # late: few starts find the node running
 
     if is_hanging(entry):
         return LocalError(hanging_text(entry))

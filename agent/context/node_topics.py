@@ -1,18 +1,14 @@
 """Publish/subscribe topics through which the components of a node notify each other."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
 
 from discovery.topic import Topic
-
-if TYPE_CHECKING:
-    from agent.chain.admin.admin_state import AdminState
-    from agent.spec.spec_file import FleetSpec
-    from discovery.errors import Refused
-    from discovery.member import Addr
-    from discovery.swim.effects import Effect
+lazy from agent.chain.admin.admin_state import AdminState
+lazy from agent.spec.spec_file import FleetSpec
+lazy from discovery.errors import Refused
+lazy from discovery.member import Addr
+lazy from discovery.swim.effects import Effect
 
 
 class NodeTopics:

@@ -4,8 +4,6 @@ The supervisor starts this module for every daemon whose spec has `entry_point`.
 prints the class's resource requirements as JSON and exits. The supervisor reads them before it starts the daemon.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

@@ -1,13 +1,11 @@
 """The interface of a daemon in Python: the class `MeshDaemon`, and the values that its methods return."""
 
-from __future__ import annotations
-
-from typing import Any, TypeAlias
+from typing import Any
 
 from agent.daemons.daemon_controls import DaemonControl
 from agent.protocol.daemon_health import DaemonHealth
 
-Health: TypeAlias = DaemonHealth | tuple[DaemonHealth, str]
+Health = DaemonHealth | tuple[DaemonHealth, str]
 HEALTHY = DaemonHealth.HEALTHY
 SNAPSHOT_MAX_BYTES = 16 << 20
 

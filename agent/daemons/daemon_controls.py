@@ -3,10 +3,6 @@
 Deadlines are durations, so clocks needn't be synchronised. An expired deadline is 0.
 """
 
-from __future__ import annotations
-
-from typing import TypeAlias
-
 import msgspec
 
 
@@ -40,4 +36,4 @@ class BackpressureOff(Control, frozen=True, tag="backpressure_off"):
     """The backlog that caused BackpressureOn has cleared."""
 
 
-DaemonControl: TypeAlias = Shutdown | DrainStart | DrainFinish | BackpressureOn | BackpressureOff
+DaemonControl = Shutdown | DrainStart | DrainFinish | BackpressureOn | BackpressureOff

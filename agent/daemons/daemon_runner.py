@@ -4,8 +4,6 @@ Readiness, health and saturation are sent with sd_notify. Control messages arriv
 and the snapshot is stored in a file. Without an agent, the daemon runs without these three features.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

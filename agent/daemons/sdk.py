@@ -1,7 +1,5 @@
 """The SDK for Python daemons: `MeshDaemon`, health values, control messages and `daemon_main`."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import sys

@@ -4,8 +4,6 @@ Each change has a folder that only the agent's user can open. It contains `chang
 files: `before`, `before.1` and so on. A backup is restored only if the new file hasn't been modified since the copy.
 """
 
-from __future__ import annotations
-
 import base64
 import errno
 import logging
@@ -173,7 +171,7 @@ class ChangeStore:
                 with open_folder(target.parent) as folder:
                     backup = self._backup(change, index)
                     is_restored = _undo_copy(folder / target.name, file, backup, shared)
-            except (FileNotFoundError, NotADirectoryError):
+            except FileNotFoundError, NotADirectoryError:
                 is_restored = file.access is None and file.link_to is None
             if not is_restored:
                 logger.debug("change %s: a copied file is no longer in place", change.op_id)

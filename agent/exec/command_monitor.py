@@ -16,8 +16,6 @@ command. It imports nothing after startup, because an upgrade may replace the co
 
 # ruff: noqa: PTH104, PTH108, PTH110  (pathlib takes longer to load than all the rest)
 
-from __future__ import annotations
-
 import _thread
 import errno
 import fcntl
@@ -156,7 +154,7 @@ class Command:
             read, write = os.pipe()
             try:
                 fcntl.fcntl(read, fcntl.F_SETPIPE_SZ, 2 * PIECE_BYTES)
-            except (OSError, AttributeError):  # the user's pipes are at their limit, or this isn't Linux
+            except OSError, AttributeError:  # the user's pipes are at their limit, or this isn't Linux
                 pass
             self.pipes[read] = kind
             write_fds.append(write)
@@ -178,7 +176,7 @@ class Command:
     def signal_group(self, number: int) -> None:
         try:
             os.killpg(self.pid, number)
-        except (ProcessLookupError, PermissionError):
+        except ProcessLookupError, PermissionError:
             pass
 
     def enforce_deadlines(self) -> float:

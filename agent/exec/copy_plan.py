@@ -4,8 +4,6 @@ A symlink on the host is followed only if no users but root and the agent's may 
 of its target, because another user could redirect a root agent to any file. Otherwise see `_replace_link`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import logging
@@ -121,7 +119,7 @@ def plan_copy(args: CopyArgs, entries: Sequence[Entry]) -> CopyPlan:
 def _find_owner(root: Path, owner: str) -> tuple[int, int]:
     try:
         user = pwd.getpwuid(int(owner)) if owner.isdigit() else pwd.getpwnam(owner)
-    except (KeyError, OverflowError):
+    except KeyError, OverflowError:
         raise refusal("no_user", root, f"this host has no user {owner}") from None
     if os.geteuid() not in (0, user.pw_uid):
         raise refusal("forbidden", root, f"only an agent that runs as root can make {owner} its owner")

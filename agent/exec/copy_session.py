@@ -1,7 +1,5 @@
 """Serves one `copy` or `compare` op on its target: receives the files, installs them, and runs `--then`."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -10,7 +8,6 @@ from collections.abc import AsyncGenerator, Callable
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 
@@ -33,7 +30,6 @@ from discovery.links import Link
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 PROGRESS_INTERVAL_S = 0.2
 STALL_TIMEOUT_S = 15.0
@@ -66,7 +62,7 @@ class CopySession:
     _needs_client: bool = True
     """False from the first change to the host on."""
 
-    async def follow(self, task: asyncio.Task[ExecItem]) -> AsyncGenerator[ExecItem, None]:
+    async def follow(self, task: asyncio.Task[ExecItem]) -> AsyncGenerator[ExecItem]:
         """Yields the progress, the files and the result of `task`, which runs `serve`."""
         try:
             yield {"begun": True}
@@ -121,7 +117,7 @@ class CopySession:
         finally:
             release_later(files.close)
 
-    async def _read(self, offset: int, length: int) -> AsyncGenerator[bytes, None]:
+    async def _read(self, offset: int, length: int) -> AsyncGenerator[bytes]:
         """Downloads a byte range of the copied data from the client, and yields it in one or more batches."""
         batch: list[bytes] = []
         size = 0
@@ -185,7 +181,7 @@ class CopySession:
                 result["output"] = output[-OUTPUT_BYTES:].decode(errors="backslashreplace")
         return result
 
-    async def _on_disk(self, work: Callable[[], T]) -> T:
+    async def _on_disk[T](self, work: Callable[[], T]) -> T:
         try:
             return await call_on_path(self._args.path, work, timeout_s=self._timeout_s)
         except OSError as error:

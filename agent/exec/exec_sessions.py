@@ -5,14 +5,11 @@ result, but never its output. A copy is aborted if the client's stream closes be
 `running_commands` for the lifetime of a command.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
 from collections import Counter, defaultdict
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Mapping
-from typing import TYPE_CHECKING
 
 from agent.context.node_context import NodeContext
 from agent.exec.running_commands import ExecOperation, RunningCommands, node_variables
@@ -50,10 +47,11 @@ from discovery.identity import id_text
 from discovery.links import Handler, Link
 from discovery.member import Member
 from discovery.rpc import Empty, StreamMethod
-
-if TYPE_CHECKING:  # loaded for the first request
-    from agent.exec.remote_command import RemoteCommand
-    from agent.exec.unconfirmed import UnconfirmedChanges
+lazy from agent.exec.copy_session import CopySession
+lazy from agent.exec.file_write import delete_leftovers
+lazy from agent.exec.remote_command import RemoteCommand, is_installed
+lazy from agent.exec.service_watch import ServiceWatch
+lazy from agent.exec.unconfirmed import UnconfirmedChanges
 
 logger = logging.getLogger(__name__)
 
@@ -94,7 +92,7 @@ class FileProxy:
             if not self._clients[reader]:
                 del self._clients[reader]
 
-    async def offer(self, link: Link, request: BlobRequest) -> AsyncGenerator[bytes, None]:
+    async def offer(self, link: Link, request: BlobRequest) -> AsyncGenerator[bytes]:
         last_error: QuarterdeckError = Refused("unknown", NOT_OFFERED)
         for client in tuple(self._clients.get(link, ())):
             has_sent_data = False
@@ -157,8 +155,6 @@ class ExecSessions:
         """Adopts the commands that the previous agent process started, and cleans up after its copies."""
         self._commands.adopt()
         for note in (self._context.folder.path / COPYING).glob("*"):
-            from agent.exec.file_write import delete_leftovers
-
             self._copies.spawn(delete_leftovers(note))
 
     def resume_unconfirmed_changes(self) -> None:
@@ -170,9 +166,6 @@ class ExecSessions:
     def changes(self) -> UnconfirmedChanges:
         """This host's changes that are undone unless an operator confirms them."""
         if self._unconfirmed is None:
-            from agent.exec.service_watch import ServiceWatch
-            from agent.exec.unconfirmed import UnconfirmedChanges
-
             context = self._context
             self._unconfirmed = UnconfirmedChanges(
                 context,
@@ -210,7 +203,7 @@ class ExecSessions:
             await self._unconfirmed.close()
         await self._commands.close()
 
-    async def run(self, link: Link, request: SignedRequest) -> AsyncGenerator[ExecItem, None]:
+    async def run(self, link: Link, request: SignedRequest) -> AsyncGenerator[ExecItem]:
         """Runs a signed command, and streams its output. Raises Refused like any other op.
 
         The first item has `begun` and `token`. Output items have `out` or `err`, and `at`; empty items are keepalives.
@@ -241,7 +234,6 @@ class ExecSessions:
             return await self._commands.start(operation.authorized)
         if not args.undo:
             raise Refused("malformed", "run: confirm needs a command that undoes it")
-        from agent.exec.remote_command import is_installed
 
         if not await is_installed(args.undo[0]):
             raise Refused(
@@ -255,7 +247,7 @@ class ExecSessions:
             self.changes.drop(operation.op.op_id)
             raise
 
-    async def confirm(self, link: Link, request: SignedRequest) -> AsyncGenerator[ExecItem, None]:
+    async def confirm(self, link: Link, request: SignedRequest) -> AsyncGenerator[ExecItem]:
         """Confirms changes, so that they aren't undone.
 
         Yields an item with `begun`, then one with `result` and the `confirmed` paths or command lines. Raises Refused
@@ -278,7 +270,7 @@ class ExecSessions:
             operation.reason = ", ".join(confirmed)
             yield {"result": "done", "confirmed": confirmed}
 
-    async def resume(self, link: Link, request: RunResumeRequest) -> AsyncGenerator[ExecItem, None]:
+    async def resume(self, link: Link, request: RunResumeRequest) -> AsyncGenerator[ExecItem]:
         """Resumes streaming a `qd run` command's output from `request["at"]`, for a client that has reconnected.
 
         Raises Refused with the code `no_command` if the command's output is no longer retained.
@@ -302,7 +294,7 @@ class ExecSessions:
 
     async def _follow(
         self, client: Link, command: RemoteCommand, first_item: ExecItem, position: int
-    ) -> AsyncGenerator[ExecItem, None]:
+    ) -> AsyncGenerator[ExecItem]:
         """Yields `first_item`, the command's stdout and stderr from `position` on, and finally its exit result."""
         try:
             yield first_item
@@ -336,7 +328,7 @@ class ExecSessions:
             if not self._target_links[link]:
                 del self._target_links[link]
 
-    async def copy(self, link: Link, request: SignedRequest) -> AsyncGenerator[ExecItem, None]:
+    async def copy(self, link: Link, request: SignedRequest) -> AsyncGenerator[ExecItem]:
         """Writes or compares the files that the client offers, or forwards the request to the target.
 
         The response has a `begun` item, progress items with the byte count in `done`, items with the `files`, and
@@ -351,7 +343,6 @@ class ExecSessions:
             return
         recording = contextlib.AsyncExitStack()
         operation = await recording.enter_async_context(self._recorded_operation(link, request))
-        from agent.exec.copy_session import CopySession
 
         notes = self._context.folder.path / COPYING
         session = CopySession(link, self._commands, self.changes, self._witnesses, notes)

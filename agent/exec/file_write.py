@@ -6,8 +6,6 @@ systems without that feature, have a temporary name near their destination. A no
 next agent process can clean them up.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import hashlib

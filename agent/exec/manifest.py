@@ -4,8 +4,6 @@ The client offers one stream: the manifest, followed by the content of each file
 has the manifest's hash, and the manifest has each file's hash.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import stat
@@ -43,7 +41,7 @@ class Entry(msgspec.Struct, frozen=True, array_like=True):
         return self.content if self.kind == "file" else f"{self.kind}:{self.content}"
 
 
-Manifest = Annotated[list[Entry], Meta(min_length=1, max_length=ENTRIES_MAX)]
+type Manifest = Annotated[list[Entry], Meta(min_length=1, max_length=ENTRIES_MAX)]
 
 
 def decode_manifest(data: bytes, sha256: str) -> list[Entry]:

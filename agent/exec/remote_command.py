@@ -4,8 +4,6 @@ The monitor (`command_monitor`) gets its own systemd scope if the agent runs as 
 survives a restart, upgrade or crash of the agent, even if all processes of the agent's unit are killed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import fcntl
@@ -188,7 +186,7 @@ class RemoteCommand:
         """Returns the command that an earlier agent started in this folder, or None if it never began."""
         try:
             record = msgspec.json.decode((folder / RECORD).read_bytes(), type=CommandRecord)
-        except (OSError, msgspec.MsgspecError):
+        except OSError, msgspec.MsgspecError:
             return None
         return cls(folder, record)
 
@@ -209,7 +207,7 @@ class RemoteCommand:
                 pause_s = min(POLL_MAX_S, pause_s * 1.5)
         return self.ending
 
-    async def output(self, position: int = 0) -> AsyncGenerator[OutputChunk, None]:
+    async def output(self, position: int = 0) -> AsyncGenerator[OutputChunk]:
         """Yields the output from `position` until the command has exited and all output is read.
 
         A slow consumer eventually blocks the command, so that no output is dropped.
@@ -265,14 +263,14 @@ class RemoteCommand:
                     fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
                 except BlockingIOError:
                     return int(file.read() or 0) or None
-        except (OSError, ValueError):
+        except OSError, ValueError:
             pass
         return None
 
     def read_ending(self) -> CommandExit | None:
         try:
             status, timed_out, at_ms = (self.folder / monitor.END).read_text().split()
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return None
         return CommandExit(int(status), timed_out == "1", int(at_ms))
 

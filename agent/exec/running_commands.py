@@ -4,8 +4,6 @@ A command is terminated when its client disconnects. If this agent or a relaying
 running, and the client reconnects to resume reading. The result is recorded in both cases.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hmac
 import logging
@@ -13,7 +11,6 @@ import os
 import secrets
 import shutil
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from agent.context.node_context import NodeContext
 from agent.mesh.access.authorization import AuthorizedOp
@@ -30,9 +27,7 @@ from discovery.error_log import log_and_ignore
 from discovery.errors import Refused
 from discovery.identity import id_text
 from discovery.links import Link
-
-if TYPE_CHECKING:  # loaded when it is first needed
-    from agent.exec.remote_command import CommandExit, RemoteCommand
+lazy from agent.exec.remote_command import CommandExit, CommandRecord, RemoteCommand, last_output
 
 logger = logging.getLogger(__name__)
 
@@ -86,8 +81,6 @@ class RunningCommands:
         """Adopts the commands that the previous agent process started, and deletes folders without a valid record."""
         for folder in command_folders(self._context):
             with report_errors("commands"):
-                from agent.exec.remote_command import RemoteCommand
-
                 command = RemoteCommand.find(folder)
                 if command is not None:
                     logger.debug("adopting command %s", folder.name)
@@ -102,8 +95,6 @@ class RunningCommands:
 
     async def start(self, authorized: AuthorizedOp) -> RemoteCommand:
         """Starts an op's command. Raises Refused with the code `busy` or `no_program`."""
-        from agent.exec.remote_command import CommandRecord, RemoteCommand
-
         op = authorized.op
         if isinstance(op.args, RunArgs):
             argv = op.args.argv
@@ -261,8 +252,6 @@ def command_folders(context: NodeContext) -> list[Path]:
 def save_failed_output(context: NodeContext, command: RemoteCommand) -> None:
     """Stores the last output of a failed command, so that admins can read it as a log."""
     with log_and_ignore(logger, "storing a failed command's output", OSError):
-        from agent.exec.remote_command import last_output
-
         save_output(context.folder.path, command.record.op_id, last_output(command.folder, BYTES_MAX))
 
 

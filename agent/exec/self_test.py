@@ -4,8 +4,6 @@ The program is fixed, so the test needs no role or signature. Only a local clien
 may request it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import secrets
@@ -23,6 +21,8 @@ from discovery.error_log import log_and_ignore
 from discovery.errors import Refused
 from discovery.links import Link
 from discovery.rpc import Empty
+lazy from agent.exec.command_monitor import STDOUT
+lazy from agent.exec.remote_command import CommandRecord, RemoteCommand
 
 logger = logging.getLogger(__name__)
 
@@ -64,9 +64,6 @@ class SelfTest:
 
     async def _run_program(self) -> str | None:
         """Runs the test program. Returns the reason for its failure, or None if it produced the expected output."""
-        from agent.exec.command_monitor import STDOUT
-        from agent.exec.remote_command import CommandRecord, RemoteCommand
-
         record = CommandRecord(f"self-test-{secrets.token_hex(8)}", "", "", "", wall_ms())
         variables = node_variables(self._context)
         command = await RemoteCommand.start(self._folder, record, PROGRAM, variables, TIMEOUT_S)

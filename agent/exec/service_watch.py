@@ -4,8 +4,6 @@ A service is broken if it had no problem before the change, and is now failed, c
 ports, or has rejected a reload. A requested stop is no failure, and neither is a move to another port.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

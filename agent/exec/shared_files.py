@@ -4,8 +4,6 @@ Renaming a new file over such a file would leave the old content under the other
 needs a backup, and a marker beside that backup shows that a crash may have left the file incomplete.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import hashlib

@@ -4,8 +4,6 @@ The agent undoes a change by itself, even without a network. If it isn't running
 start. Later unconfirmed changes are undone first, newest first, because they may depend on the expired change.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import logging

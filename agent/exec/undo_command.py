@@ -1,7 +1,5 @@
 """Runs the command that undoes an unconfirmed change. Also undoes expired changes if the agent fails to start."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import fcntl

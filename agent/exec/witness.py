@@ -3,8 +3,6 @@
 The connection that carries the confirmation proves nothing, because firewalls keep established connections open.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Decides whether a data source that denies access is lost, or was never readable with the agent's privileges."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable
 

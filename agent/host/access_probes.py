@@ -3,8 +3,6 @@
 These sources look empty instead of raising an error, so their readers can't report the monitoring gap themselves.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import socket

@@ -1,7 +1,5 @@
 """Caches the monitoring gaps that follow from the agent's privileges, or from a missing system bus."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Collection
@@ -14,6 +12,7 @@ from agent.protocol.reading import Reading
 from agent.system.files.path_calls import call_on_path
 from agent.system.processes.machine import machine
 from agent.system.processes.process_id import name_of
+lazy from agent.host.access_probes import PROC, other_users_engines, probe_access
 
 MAX_AGE_S = 30.0
 """Age up to which the polls of alert rules reuse the last result."""
@@ -49,11 +48,6 @@ class AccessWatch:
         if force or now - self._gaps.tried_at >= MAX_AGE_S:
             await self._probe(known_sources, has_ping_checks=has_ping_checks)
         if os.geteuid() != 0 and (force or now - self._engines.tried_at >= ENGINES_MAX_AGE_S):
-            from agent.host.access_probes import (  # late: a root agent doesn't need it
-                PROC,
-                other_users_engines,
-            )
-
             with self._engines.attempt():
                 self._engines.succeed(await call_on_path(PROC, other_users_engines))
         for source in known_sources:
@@ -65,8 +59,6 @@ class AccessWatch:
             if await find_bus(own=False) is None and await self._expects_system_bus():
                 gaps.append(UnreadSource.denied("systemd", NO_SYSTEM_BUS))
             if self._is_limited:
-                from agent.host.access_probes import probe_access  # late: a root agent doesn't need it
-
                 probe = partial(probe_access, known_sources, has_ping_checks=has_ping_checks)
                 access = await call_on_path("a system folder", probe)
                 self.readable = access.readable

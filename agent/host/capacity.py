@@ -4,8 +4,6 @@ A limit on the agent's cgroup lowers the capacity, because daemons run in the sa
 startup. An unknown value is None, never a guess.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 
@@ -29,7 +27,7 @@ def _min_known(values: list[int | None]) -> int | None:
 def _millicores() -> int | None:
     try:
         return 1000 * len(os.sched_getaffinity(0))
-    except (AttributeError, OSError):
+    except AttributeError, OSError:
         count = os.cpu_count()
         return None if count is None else 1000 * count
 
@@ -37,5 +35,5 @@ def _millicores() -> int | None:
 def _memory_mib() -> int | None:
     try:
         return memory_bytes() // MIB
-    except (OSError, ValueError, LookupError):
+    except OSError, ValueError, LookupError:
         return None

@@ -4,8 +4,6 @@ Supports cgroup v1 and v2. Every cgroup from the process's own up to the visible
 limit applies. An unreadable limit counts as no limit.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Sequence
 from functools import lru_cache, partial
@@ -25,7 +23,7 @@ CACHE_KEYS = ("active_file", "inactive_file")
 In cgroup v1, the keys that include child cgroups have the prefix `total_`.
 """
 
-CpuClock = Callable[[], int | None]
+type CpuClock = Callable[[], int | None]
 """Returns the CPU time of a cgroup in microseconds, or None if it is unreadable."""
 
 
@@ -133,5 +131,5 @@ def _cpu_used(group: Path, is_v1: bool, cgroups: Path) -> int | None:
 def _read_fields(path: Path) -> list[str]:
     try:
         return read_proc(str(path)).decode("ascii").split()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return []

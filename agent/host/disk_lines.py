@@ -1,7 +1,5 @@
 """Parses kernel log messages for disk I/O errors and for file systems that the kernel has shut down. Pure."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 

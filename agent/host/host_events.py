@@ -3,8 +3,6 @@
 The events are stored in the node's journal, and listed by `qd failures`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import logging

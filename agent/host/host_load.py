@@ -3,8 +3,6 @@
 psutil is not used because it is several times slower, and even an idle agent samples every five seconds.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Set
 from typing import NamedTuple
@@ -105,7 +103,7 @@ def _zfs_cache_bytes(memory_bytes: int) -> int:
             # A container sees its host's ARC, which isn't part of the container's memory.
             return 0
         return max(0, _int_after(text, b"\nsize ", 1) - _int_after(text, b"\nc_min ", 1))
-    except (OSError, ValueError, LookupError):
+    except OSError, ValueError, LookupError:
         return 0
 
 
@@ -116,7 +114,7 @@ def pressure(resource: str) -> float | None:
     """
     try:
         return float(_field_after(read_proc(f"{PRESSURE}/{resource}"), b"some avg10="))
-    except (OSError, ValueError, LookupError):
+    except OSError, ValueError, LookupError:
         return None
 
 

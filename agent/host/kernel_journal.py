@@ -1,7 +1,5 @@
 """Reads the kernel's messages from the journal, for a confined agent, which may not open /dev/kmsg."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -67,7 +65,7 @@ class KernelJournal:
             self.is_following = True
             self._on_records(entry.as_record() for entry in entries)
 
-    async def _read(self, *options: str) -> AsyncGenerator[_Entry, None]:
+    async def _read(self, *options: str) -> AsyncGenerator[_Entry]:
         start = (
             [f"--after-cursor={self._cursor}", "--lines=all"] if self._cursor else [f"--lines={BACKLOG_MAX}"]
         )

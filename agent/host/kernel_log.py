@@ -3,8 +3,6 @@
 On most hosts only root may read the log. A confined agent reads the journal's copy; for others it appears empty.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import re
@@ -12,7 +10,7 @@ import time
 from collections import deque
 from collections.abc import Iterable
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from agent.host.disk_lines import DISK_KEYWORDS, DiskLines
 from agent.host.memory_kills import CONTAINER_MARKS, KillParser, MemoryKill
@@ -22,9 +20,7 @@ from agent.system.platform.privileges import is_confined, needs_root
 from agent.text.masking import Source, mask
 from discovery.error_log import log_and_ignore
 from discovery.text import clean
-
-if TYPE_CHECKING:
-    from agent.host.kernel_journal import KernelJournal
+lazy from agent.host.kernel_journal import KernelJournal
 
 logger = logging.getLogger(__name__)
 
@@ -75,8 +71,6 @@ class KernelLog:
     async def follow_journal(self) -> None:
         """Follows the kernel's messages in the systemd journal, if the agent is sandboxed and may not read /dev/kmsg."""
         if self._is_denied and is_confined():
-            from agent.host.kernel_journal import KernelJournal  # late: most agents run as root
-
             self._journal = self._journal or KernelJournal(self._add_from_journal)
             await self._journal.run()
 

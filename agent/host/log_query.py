@@ -1,12 +1,9 @@
 """Filters log lines by count, time, level and text, and batches them into response messages."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
-from typing import TypeVar
 
 import msgspec
 
@@ -16,8 +13,6 @@ from agent.text.log_levels import LEVELS, has_min_level
 from agent.text.masking import Masked, Source, mask, mask_lines
 from discovery.errors import RemoteError
 from discovery.text import clean
-
-T = TypeVar("T")
 
 LINES_DEFAULT = 2048
 ALL_LINES = 2**31 - 1
@@ -190,7 +185,7 @@ class LogQuery(msgspec.Struct, frozen=True):
         return not self.level or has_min_level(line, self.level)
 
 
-async def select_lines(lines: AsyncIterator[SentLine], query: LogQuery) -> AsyncGenerator[SentLine, None]:
+async def select_lines(lines: AsyncIterator[SentLine], query: LogQuery) -> AsyncGenerator[SentLine]:
     """Yields the log lines that match the query. `lines` must be ordered oldest first.
 
     By default, yields the last `query.limit` matches, like `tail`. With `query.oldest`, yields the first ones instead.
@@ -228,9 +223,7 @@ async def select_lines(lines: AsyncIterator[SentLine], query: LogQuery) -> Async
         yield item
 
 
-async def batches(
-    items: AsyncGenerator[T, None], idle_s: float | None = None
-) -> AsyncGenerator[list[T], None]:
+async def batches[T](items: AsyncGenerator[T], idle_s: float | None = None) -> AsyncGenerator[list[T]]:
     """Yields the items that are ready as one list, without waiting for more. Yields [] after `idle_s` without any."""
     ready: list[T] = []
     has_news = asyncio.Event()
@@ -265,9 +258,7 @@ async def batches(
         await asyncio.gather(collector, return_exceptions=True)
 
 
-async def messages(
-    lines: AsyncGenerator[SentLine, None], query: LogQuery
-) -> AsyncGenerator[LogMessage, None]:
+async def messages(lines: AsyncGenerator[SentLine], query: LogQuery) -> AsyncGenerator[LogMessage]:
     """Yields a response message for each line, or for each batch of lines if the query is `grouped`. Closes `lines`."""
     async with contextlib.aclosing(batches(lines)) as ready:
         async for batch in ready:

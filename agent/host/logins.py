@@ -1,10 +1,10 @@
 """Lists the users who are logged in to this host."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time
+
+lazy import psutil
 
 from agent.host.services.systemd.systemd_dbus import find_bus, open_systemd
 from agent.protocol.lists.host_details import ListedLogin
@@ -47,8 +47,6 @@ async def read_logins(query: Query) -> Report[ListedLogin]:
 
 
 def read_utmp(query: Query) -> list[ListedLogin]:
-    import psutil
-
     return [
         ListedLogin(
             user=os_text(login.name),

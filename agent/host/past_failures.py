@@ -3,8 +3,6 @@
 They are stored in the node's journal, and so survive a restart of the agent or the host.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """Reads files and folders of sysfs, which may vanish at any moment."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Reads temperature sensors in sysfs. The CPU's sensor is cheap enough to read with every load sample."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import time

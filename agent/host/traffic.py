@@ -4,8 +4,6 @@ Only uplinks and whole drives are counted. Bridges, tunnels, container interface
 bytes, which would count twice.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import time
@@ -32,7 +30,7 @@ _BYTES_SENT = 8
 _SECTORS_READ = 2
 _SECTORS_WRITTEN = 6
 
-Rates = tuple[int, int] | tuple[None, None]
+type Rates = tuple[int, int] | tuple[None, None]
 
 
 class Traffic:
@@ -65,7 +63,7 @@ class Traffic:
                 fields = values.split()
                 counters[name] = (int(fields[_BYTES_RECEIVED]), int(fields[_BYTES_SENT]))
             return self._network.since_last(counters)
-        except (OSError, ValueError, LookupError):
+        except OSError, ValueError, LookupError:
             return None, None
 
     def drives(self) -> Rates:
@@ -88,7 +86,7 @@ class Traffic:
                     SECTOR_BYTES * int(fields[_SECTORS_WRITTEN]),
                 )
             return self._drives.since_last(counters)
-        except (OSError, ValueError, LookupError):
+        except OSError, ValueError, LookupError:
             return None, None
 
 

@@ -6,8 +6,6 @@ because programs reach that limit first.
 The first sample is taken within half a second of startup. A value that can't be measured is None, never a guess.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -209,7 +207,7 @@ class ProcessorLoad:
         try:
             all_loads = self._processors.loads()
             allowed_loads = self._processors.select(all_loads, os.sched_getaffinity(0))
-        except (OSError, ValueError, LookupError):
+        except OSError, ValueError, LookupError:
             return None
         percentages += [sum(loads) / len(loads) for loads in (all_loads, allowed_loads) if loads]
         return permille(max(percentages)) if percentages else None
@@ -219,7 +217,7 @@ def _memory_permille(limits: LimitReader) -> tuple[int | None, int | None]:
     """Returns (memory usage, swap usage) in permille. Either is None if unknown."""
     try:
         host = host_load.memory_use()
-    except (OSError, ValueError, LookupError):
+    except OSError, ValueError, LookupError:
         return None, None
     groups = [100 * limit.used / limit.maximum for limit in limits.read() if limit.used is not None]
     return permille(max([host.memory, *groups])), None if host.swap is None else permille(host.swap)

@@ -1,7 +1,5 @@
 """Checks the tags of running containers against their registries. Runs in a short-lived process."""
 
-from __future__ import annotations
-
 import logging
 import time
 

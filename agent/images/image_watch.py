@@ -3,8 +3,6 @@
 Only the registries' digests are stored. Each request compares them with the containers that run at that moment.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

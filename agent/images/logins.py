@@ -3,8 +3,6 @@
 Blocks, and handles passwords: use this module only in a short-lived process.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import logging
@@ -123,11 +121,11 @@ def _login_in(path: Path, uid: int, reference: ImageReference) -> Login | None:
         if helper:
             return _ask_helper(str(helper), uid, reference.registry)
         return _parse_entry(mapping(_entry_for(reference, mapping(config.get("auths")))))
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
     except OSError as error:
         raise LoginUnreadable(f"{path} can't be read: {error.strerror}") from None
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise LoginUnreadable(f"{path} is not a valid login file") from None
 
 
@@ -185,7 +183,7 @@ def _ask_helper(helper: str, uid: int, registry: str) -> Login | None:
             raise LoginUnreadable(f"{program} exited with status {done.returncode}")
     except OSError as error:
         raise LoginUnreadable(f"{program} can't be started: {error.strerror}") from None
-    except (subprocess.TimeoutExpired, ValueError):
+    except subprocess.TimeoutExpired, ValueError:
         raise LoginUnreadable(f"{program} gave no valid response") from None
 
     username = _text(response, "Username")

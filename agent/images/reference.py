@@ -1,7 +1,5 @@
 """Parses image references such as `postgres:16`, with Docker's defaults for the parts that are left out."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 

@@ -3,8 +3,6 @@
 The engine makes the request, so its mirrors, proxies and certificates apply. Use only in a short-lived process.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import logging

@@ -1,7 +1,5 @@
 """Lists the running containers with the images that they run. Contacts no registry."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from pathlib import Path
@@ -18,7 +16,7 @@ from agent.images.reference import ImageReference, parse_reference
 from agent.text.masking import Source, mask
 from discovery.errors import Refused
 
-Origin = Literal["registry", "pinned", "local"]
+type Origin = Literal["registry", "pinned", "local"]
 CONCURRENT_INSPECTIONS = 8
 VERSION_CHARS = 30
 RUNNING_STATES = ("running", "paused", "restarting")

@@ -1,7 +1,5 @@
 """Decides when a host checks which of its images. Does no I/O."""
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Stores the last registry check of each tag, and derives the state of a container's image from that check."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 from pathlib import Path

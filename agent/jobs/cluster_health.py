@@ -1,7 +1,5 @@
 """Reads the health of this host's Ceph and Proxmox clusters, which must recover before a job takes the next host."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Mapping
 
@@ -19,7 +17,7 @@ TIMEOUT_S = 20.0
 CEPH_UNITS = ("ceph-osd@*", "ceph-mon@*", "ceph-*@osd.*", "ceph-*@mon.*")
 COUNTED_CEPH_CHECKS = ("MON_DOWN", "OSD_DOWN", "PG_AVAILABILITY", "PG_DEGRADED")
 """Health checks whose count shows lost redundancy. The counts of others, such as overdue scrubs, grow by themselves."""
-Problems = dict[str, int]
+type Problems = dict[str, int]
 """The size of each problem of a cluster, such as `{"OSD_DOWN": 2}`. Empty for a healthy cluster."""
 
 
@@ -41,7 +39,7 @@ def parse_ceph(output: str) -> Problems | None:
     try:
         # The client may log warnings before and after the result.
         health = msgspec.json.decode(output[output.index("{") : output.rindex("}") + 1], type=_CephHealth)
-    except (ValueError, msgspec.MsgspecError):
+    except ValueError, msgspec.MsgspecError:
         return None
     problems = {
         name: check.summary.count if name in COUNTED_CEPH_CHECKS else 1

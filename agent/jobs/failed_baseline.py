@@ -5,8 +5,6 @@ would be absent from a new baseline, so the repeated job would pass and go on to
 baseline is therefore added to the new one.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """Conditions of the health gate: compares a host's services with their state before a job. Does no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 

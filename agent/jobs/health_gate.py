@@ -4,8 +4,6 @@ This check, the health gate, compares services, daemons and monitoring checks wi
 this host and the hosts that have already finished.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Drains this host for its turn in a job, and lifts the drain."""
 
-from __future__ import annotations
-
 import contextlib
 from dataclasses import dataclass
 from typing import Literal

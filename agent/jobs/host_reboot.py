@@ -4,8 +4,6 @@ By default, only an agent that runs as root in a systemd service may reboot its 
 test, needs the setting `reboot_command`.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from pathlib import Path

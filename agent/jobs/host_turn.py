@@ -4,8 +4,6 @@ Once started, the host continues without the node that coordinates the job. Prog
 restarted agent continues where the previous process stopped. A host that failed stays drained.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Collection

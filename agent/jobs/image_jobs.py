@@ -1,7 +1,5 @@
 """Derives from the hosts' progress reports what image jobs must know about other hosts and jobs. Does no I/O."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 
@@ -9,7 +7,7 @@ from agent.chain.admin.admin_state import Job
 from agent.jobs.job_state import HostStep, Progress, mute_limit_ms, stopped_by, turn_ms
 from agent.protocol.ops.job_args import selects_service
 
-Jobs = Mapping[str, tuple[Job, Progress]]
+type Jobs = Mapping[str, tuple[Job, Progress]]
 """The listed jobs by id, oldest first."""
 
 

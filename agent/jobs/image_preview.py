@@ -1,7 +1,5 @@
 """Previews an image job on this host."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from agent.images import IMAGES_FOLDER

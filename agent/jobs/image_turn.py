@@ -1,7 +1,5 @@
 """Runs the image steps of a job on one host: download the images, switch the services, and confirm the result."""
 
-from __future__ import annotations
-
 import logging
 import shutil
 import sys

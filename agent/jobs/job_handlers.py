@@ -1,7 +1,5 @@
 """Validates the operations that start, pause, resume and cancel jobs."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from agent.jobs.job_manager import JobManager

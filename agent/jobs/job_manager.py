@@ -4,8 +4,6 @@ A job has one coordinator at a time, which must reach a majority of the job's no
 hosts to begin, and reports hosts that stay offline. Nothing here runs unless a job is unfinished.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -13,7 +11,6 @@ import math
 import shutil
 import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -57,13 +54,13 @@ from discovery.lifecycle import State
 from discovery.member import Member
 from discovery.swim import Swim
 from discovery.time_units import MINUTE_MS
-
-if TYPE_CHECKING:  # loaded when this host begins a turn
-    from agent.jobs.gate_conditions import UnmetCondition
-    from agent.jobs.health_gate import HealthGate
-    from agent.jobs.host_turn import HostTurn
-    from agent.jobs.patch_windows import PatchWindows
-    from agent.jobs.turn_state import Result, TurnState
+lazy from agent.jobs.failed_baseline import find_failed_turn
+lazy from agent.jobs.gate_conditions import UnmetCondition
+lazy from agent.jobs.health_gate import HealthGate
+lazy from agent.jobs.host_turn import HostTurn
+lazy from agent.jobs.patch_windows import PatchWindows
+lazy from agent.jobs.turn_state import COMMAND_FOLDER, Result, TurnState, delete_old_turns, stored_turns
+lazy from agent.jobs.turn_tracker import TurnTracker
 
 logger = logging.getLogger(__name__)
 
@@ -155,8 +152,6 @@ class JobManager:
         settings = self._context.settings
         may_run_jobs = settings.max_role == ADMIN and allows(settings.restriction, Effect.RUN_PROGRAMS)
         if self._turn is None and self.folder.is_dir() and may_run_jobs:
-            from agent.jobs.turn_state import stored_turns
-
             for state in stored_turns(self.folder):
                 self._resume_turn(state)
         self._report_again_at = time.monotonic()
@@ -207,8 +202,6 @@ class JobManager:
             )
 
     def _patch_windows(self) -> PatchWindows:
-        from agent.jobs.patch_windows import PatchWindows
-
         return PatchWindows(
             self._context, self._swim, self._fanout.inventory, self._engine, self._chains, self._with_progress
         )
@@ -491,9 +484,6 @@ class JobManager:
 
     async def _store_new_attempt(self, job_id: str, attempt: int, previous: HostTurn | None) -> HostTurn:
         """Saves the initial state of this host's attempt at a job. Raises Refused if the write fails."""
-        from agent.jobs.failed_baseline import find_failed_turn
-        from agent.jobs.turn_state import COMMAND_FOLDER, TurnState, delete_old_turns, stored_turns
-
         await write_in_order(delete_old_turns, self.folder, TURNS_KEPT)
         await write_in_order(shutil.rmtree, self.folder / job_id / COMMAND_FOLDER, ignore_errors=True)
         if previous is None:
@@ -518,17 +508,12 @@ class JobManager:
 
     def _known_turn(self, job_id: str) -> HostTurn | None:
         """Returns this host's part of a job, from memory or disk; None if this host hasn't started the job."""
-        from agent.jobs.turn_state import stored_turns
-
         if self._turn is not None and self._turn.state.job == job_id:
             return self._turn
         state = next((each for each in stored_turns(self.folder) if each.job == job_id), None)
         return None if state is None else self._build_turn(state)
 
     def _build_turn(self, state: TurnState) -> HostTurn:
-        from agent.jobs.host_turn import HostTurn
-        from agent.jobs.turn_tracker import TurnTracker
-
         folder = self.folder / state.job
         tracker = TurnTracker(
             self._context, self._health(), folder, state, self._report_step, self._with_progress

@@ -1,7 +1,5 @@
 """RPC methods for rolling jobs: list them, start a job on a host, and read a host's output and health."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator
 from dataclasses import dataclass
@@ -27,6 +25,9 @@ from agent.rpc.routing.forward import Forwarder
 from discovery.errors import Refused
 from discovery.links import Handler, Link
 from discovery.rpc import Empty
+lazy from agent.exec.remote_command import RemoteCommand
+lazy from agent.jobs.image_preview import preview_images
+lazy from agent.jobs.turn_state import COMMAND_FOLDER
 
 
 @dataclass
@@ -51,7 +52,7 @@ class JobMethods:
             "unread": [condition.name for condition in unmet if condition.is_read_failure],
         }
 
-    async def output(self, link: Link, request: JobOutputRequest) -> AsyncGenerator[JobOutput, None]:
+    async def output(self, link: Link, request: JobOutputRequest) -> AsyncGenerator[JobOutput]:
         """Streams the output of a job's command on the node `node`, until the command ends.
 
         Raises Refused `no_output` if that node has no record of a command for the job.
@@ -62,9 +63,6 @@ class JobMethods:
             async for item in self.forwarder.stream(target, JOB_OUTPUT, JobOutputRequest(job=job_id)):
                 yield item
             return
-        from agent.exec.remote_command import RemoteCommand
-        from agent.jobs.turn_state import COMMAND_FOLDER  # late: few nodes ever need it
-
         command = RemoteCommand.find(self.manager.folder / job_id / COMMAND_FOLDER)
         if command is None:
             raise Refused("no_output", f"job {job_id}: no output on this host")
@@ -86,7 +84,6 @@ class JobMethods:
         if target is not None:
             plan, _ = await self.forwarder.call(target, IMAGE_PLAN, request, IMAGE_PLAN_TIMEOUT_S + CALL_S)
             return plan
-        from agent.jobs.image_preview import preview_images  # late: few nodes ever need it
 
         return await preview_images(self.manager.folder.parent, request)
 

@@ -1,7 +1,5 @@
 """Finds the hosts whose agent can never patch or reboot, so that such a job is refused before it starts."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from dataclasses import dataclass
@@ -59,7 +57,7 @@ class JobObstacles:
         except Refused as error:
             logger.debug("this host can't do the job: %s", error.code)
             return {own_id: JobObstacle(error.code, error.sentence)}
-        except (TimeoutError, ReaderFailed):
+        except TimeoutError, ReaderFailed:
             # The job repeats both checks on this host before it changes anything.
             logger.debug("can't determine whether this host can do the job")
         return {}

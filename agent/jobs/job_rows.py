@@ -1,7 +1,5 @@
 """Rows of `qd jobs`. Does no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 from itertools import chain
 from typing import NamedTuple

@@ -5,8 +5,6 @@ a host may begin when the reports prove that all earlier hosts are done. Even a 
 coordinator can't make two batches run at the same time.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Collection, Iterable, Mapping
 from typing import Annotated, Any, Literal, NamedTuple
@@ -24,8 +22,8 @@ logger = logging.getLogger(__name__)
 
 STEP_KIND = "job.step"
 """Record type of a host's progress report in the replicated log."""
-Stage = Literal["begin", "drain", "run", "reboot", "check", "done", "failed"]
-JobState = Literal["running", "paused", "done", "failed", "cancelled"]
+type Stage = Literal["begin", "drain", "run", "reboot", "check", "done", "failed"]
+type JobState = Literal["running", "paused", "done", "failed", "cancelled"]
 ENDED = ("done", "failed")
 REASON_CHARS = 500
 OUTPUT_CHARS = 2_000
@@ -39,7 +37,7 @@ RETRY_MS = DAY_MS
 """Time after an operator's retry in which the host may still begin, even past the job's deadline."""
 
 
-Digest = Annotated[str, Meta(pattern=r"^\w[\w:.+-]*\Z", max_length=140)]
+type Digest = Annotated[str, Meta(pattern=r"^\w[\w:.+-]*\Z", max_length=140)]
 
 
 class ImageReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

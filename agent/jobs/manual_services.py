@@ -1,7 +1,5 @@
 """After a job's reboot, starts the units, containers and guests that were running but don't start at boot."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Sequence
@@ -21,7 +19,7 @@ from discovery.wording import some_names
 
 logger = logging.getLogger(__name__)
 
-Wait = Callable[[Callable[[], Awaitable[list[UnmetCondition]]]], Awaitable[None]]
+type Wait = Callable[[Callable[[], Awaitable[list[UnmetCondition]]]], Awaitable[None]]
 """Polls a function until it returns no condition. Raises TurnFailed after a timeout."""
 RUNTIME_KINDS = ("overlay", "fuse.fuse-overlayfs", "fuse.lxcfs", "nsfs", "squashfs", "rpc_pipefs")
 RUNTIME_FOLDERS = (

@@ -4,8 +4,6 @@ The steps are: download the packages before the host is drained, install them, r
 code, and remove old kernels.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import shutil

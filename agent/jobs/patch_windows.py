@@ -4,8 +4,6 @@ Every host watches the clock. The host with the lowest id starts the job at once
 later if there is still no job. So a window starts even if some hosts are down or can't write.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """Finds the programs that a reboot must not interrupt: package managers, and holders of a shutdown inhibitor."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

@@ -6,8 +6,6 @@ Proxmox's backups and migrations.
 Daemons that a timer or cron has started are excluded, because a reboot would wait for them forever.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os
@@ -61,7 +59,7 @@ PROXMOX_TASK_TYPES = {
 }
 """Pattern of the types of Proxmox's tasks, for each activity that a reboot would abort."""
 
-Processes = Mapping[int, Process]
+type Processes = Mapping[int, Process]
 
 
 class Task(NamedTuple):

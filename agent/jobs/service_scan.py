@@ -1,7 +1,5 @@
 """Reads the state of this host's services, so that their health before and after a job can be compared."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Collection, Sequence

@@ -3,8 +3,6 @@
 Tunnels, mounts and editors keep a command open for as long as they are connected, so an idle command doesn't count.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 import time
@@ -81,7 +79,7 @@ def has_terminal(pid: int) -> bool:
     """Returns True if a process has a controlling terminal."""
     try:
         return read_text(f"/proc/{pid}/stat").rpartition(")")[2].split()[4] != "0"
-    except (OSError, IndexError):
+    except OSError, IndexError:
         return False
 
 
@@ -91,7 +89,7 @@ def written_bytes(processes: Sequence[Process]) -> int | None:
     for process in processes:
         try:
             counters = read_text(f"/proc/{process.pid}/io").split()
-        except (FileNotFoundError, ProcessLookupError):
+        except FileNotFoundError, ProcessLookupError:
             continue
         except OSError:
             return None

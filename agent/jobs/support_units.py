@@ -3,8 +3,6 @@
 These support units have no processes, but services depend on them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from agent.host.services.systemd.systemd_dbus import SystemdConnection, UnitRow, find_bus, open_systemd

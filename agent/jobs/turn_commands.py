@@ -1,7 +1,5 @@
 """Runs the commands of this host's turn in a job. A command survives a restart of the agent."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """Progress of this host in a job, as it is kept on disk."""
 
-from __future__ import annotations
-
 import logging
 import re
 import shutil
@@ -19,7 +17,7 @@ logger = logging.getLogger(__name__)
 
 STATE_FILE = "round.json"
 COMMAND_FOLDER = "command"
-Result = Literal["done", "timed_out", "refused", "unreachable"]
+type Result = Literal["done", "timed_out", "refused", "unreachable"]
 
 
 class TurnState(msgspec.Struct, kw_only=True):

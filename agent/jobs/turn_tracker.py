@@ -1,7 +1,5 @@
 """Stores and reports the progress of this host's turn in a job, including what the turn waits for."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

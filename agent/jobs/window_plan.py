@@ -5,8 +5,6 @@ scheduled time, so two hosts that write it create only one job. Because the job 
 checks it against the signed spec before running it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 

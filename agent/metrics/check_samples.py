@@ -3,15 +3,11 @@
 The labels contain only names and states, because the metrics can be read without a login.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
-from typing import TypeVar
 
 from agent.metrics.samples import PREFIX, Sample, seconds
 from agent.protocol.lists.checks import DOWN, PARTIAL, STATES, UP, WARNING, HostResult, ListedCheck
 
-T = TypeVar("T")
 LABELS = ("mesh", "check", "kind")
 
 
@@ -62,7 +58,7 @@ def check_samples(mesh: str, checks: Sequence[ListedCheck], only_node: str | Non
     return [sample for sample in samples if sample.values]
 
 
-def _known_values(
+def _known_values[T](
     rows: Sequence[tuple[tuple[str, ...], T]], read_value: Callable[[T], float | None]
 ) -> dict[tuple[str, ...], float]:
     """Returns a metric's values by label set, omitting the rows for which the value is None."""

@@ -1,7 +1,5 @@
 """Fetches and caches each host's CPU and memory usage of the last 24 hours, for the status page's plots."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -1,7 +1,5 @@
 """Serves the metrics of a node and of its mesh, in the Prometheus text format or as OpenMetrics."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -40,6 +38,7 @@ from agent.rpc.nodes.node_table import NodeTable
 from agent.system.runtime.event_log import wall_ms
 from discovery.identity import id_text
 from discovery.member import Addr, addr_text
+lazy from agent.metrics.status_page import CONTENT_TYPE, Snapshot, render_status
 
 logger = logging.getLogger(__name__)
 
@@ -186,8 +185,6 @@ class Exporter:
         return samples + check_samples(self._context.mesh, await self._checks.rows())
 
     async def _status_page(self, accept_header: str) -> tuple[str, bytes]:
-        from agent.metrics.status_page import CONTENT_TYPE, Snapshot, render_status
-
         ids = [row.id for row in self._node_rows() if row.is_host]
         _, checks, problems, days = await asyncio.gather(
             self._table.refresh_vitals(),

@@ -1,7 +1,5 @@
 """Metrics of each file system, and of pending patches."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -3,8 +3,6 @@
 The port needs no login, so each step does little work before yielding to the event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket
@@ -12,6 +10,8 @@ import struct
 from http import HTTPStatus
 from typing import NamedTuple
 from urllib.parse import unquote
+
+lazy import h11
 
 from discovery.tcp_info import last_received
 
@@ -99,7 +99,6 @@ class Connection:
         ]
         if not framing:
             return b""
-        import h11  # late: pages have no body
 
         parser = h11.Connection(h11.SERVER)
         tail = bytearray()

@@ -3,8 +3,6 @@
 At its connection limit the server drops old connections instead of new ones, so idle clients can't lock others out.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -38,11 +36,11 @@ RENDER_PAUSE_FACTOR = 4
 RENDER_PAUSE_MIN_S = 0.05
 RENDER_PAUSE_MAX_S = 2.0
 
-Page = Callable[[str], Awaitable[tuple[str, bytes]]]
+type Page = Callable[[str], Awaitable[tuple[str, bytes]]]
 """Takes the client's Accept header and returns the page's content type and content."""
-Admit = Callable[[str], None]
+type Admit = Callable[[str], None]
 """Protects a connection with a valid token from eviction by anonymous clients. Takes the heartbeat's name."""
-PingHandler = Callable[[Connection, Request, Admit], Awaitable[Response]]
+type PingHandler = Callable[[Connection, Request, Admit], Awaitable[Response]]
 """Handles a request to a ping URL."""
 
 

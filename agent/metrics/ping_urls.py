@@ -1,7 +1,5 @@
 """Receives heartbeat pings over HTTP, with the URLs and responses of Healthchecks and Uptime Kuma."""
 
-from __future__ import annotations
-
 import logging
 import re
 import time

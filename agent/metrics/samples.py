@@ -4,8 +4,6 @@ Every metric is labelled with its node. The number of time series depends only o
 alerts in the mesh.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterable, Mapping
 from typing import NamedTuple
 

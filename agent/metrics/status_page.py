@@ -4,8 +4,6 @@ The page has no login, so it shows only names, states, metrics and ages: never r
 lines.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import html

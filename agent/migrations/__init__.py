@@ -8,8 +8,6 @@ No marker says that a folder is up to date, because the previous release may wri
 step recognises old data by its content, and writes only what the previous release can read.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from pathlib import Path

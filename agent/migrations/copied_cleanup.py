@@ -1,7 +1,5 @@
 """Disables the lines that versions up to 0.6.0 copied into this host's `authorized_operators`."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

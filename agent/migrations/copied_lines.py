@@ -6,8 +6,6 @@ wasn't appended, copied lines can't be told from lines that the user added later
 stay in effect until the user removes them.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Container, Sequence
 from typing import NamedTuple

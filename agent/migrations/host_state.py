@@ -1,7 +1,5 @@
 """Converts `host.state`, the snapshot against which an agent detects changes to its host."""
 
-from __future__ import annotations
-
 from typing import Any
 
 

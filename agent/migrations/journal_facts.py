@@ -1,7 +1,5 @@
 """Converts what the first releases saved in the journal about the mesh's members."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Moves a user's files from the one folder that earlier releases used on macOS to the documented folders."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from itertools import count

@@ -1,7 +1,5 @@
 """Converts `refresh.json`, the result of the last attempt to fetch a host's package lists."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Adds to `hosts.json` the hosts that `qd deploy` of 0.3.0 stored only as a pinned key and a seed address."""
 
-from __future__ import annotations
-
 import base64
 import json
 import logging
@@ -11,6 +9,8 @@ from typing import Any
 from agent.migrations.rewrite import MALFORMED
 from agent.system.files.small_files import locked_folder, write_file
 from discovery.error_log import log_and_ignore
+lazy from agent.protocol.settings.option_parsers import host_port
+lazy from discovery.identity import id_text, node_id
 
 logger = logging.getLogger(__name__)
 
@@ -52,10 +52,6 @@ def _new_hosts(folder: Path, known: list[dict[str, Any]]) -> list[dict[str, Any]
 
 
 def _host(mesh: str, address: str, key: str) -> dict[str, Any]:
-    # late: most folders need no conversion
-    from agent.protocol.settings.option_parsers import host_port
-    from discovery.identity import id_text, node_id
-
     pub = base64.b64decode(key, validate=True)[-32:]
     hostname, port = host_port(address)
     return {

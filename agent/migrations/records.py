@@ -1,7 +1,5 @@
 """Converts the bodies of signed records."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

@@ -3,15 +3,15 @@
 A missing or damaged journal is left alone, because opening it reports the problem.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import logging
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+lazy import sqlite3
 
+from agent.system.files.sqlite_uri import reader_uri
 from discovery.error_log import log_and_ignore
 
 logger = logging.getLogger(__name__)
@@ -28,10 +28,9 @@ def rewrite_facts(folder: Path, keys: tuple[str, ...], convert: Callable[[dict[s
     path = folder / "journal.db"
     if not path.exists():
         return
-    import sqlite3  # late: commands migrate only the configuration folder, which has no journal
 
     with log_and_ignore(logger, "migrating the journal", sqlite3.Error, *MALFORMED):
-        with contextlib.closing(sqlite3.connect(f"{path.absolute().as_uri()}?mode=ro", uri=True)) as db:
+        with contextlib.closing(sqlite3.connect(reader_uri(path), uri=True)) as db:
             texts = {key: text for key, text in db.execute("SELECT key, value FROM facts") if key in keys}
         facts = {key: json.loads(text) for key, text in texts.items()}
         convert(facts)

@@ -4,8 +4,6 @@ In `on`, only a comma separated conditions with `=`, so `kind=compute tag.zone=a
 In `when`, a comma usually began another value, so `kind=compute,tag.zone=a` selected every compute host.
 """
 
-from __future__ import annotations
-
 import json
 import re
 

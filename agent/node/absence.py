@@ -3,8 +3,6 @@
 The node publishes this grace period in its member record, and updates it when it leaves the mesh.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from agent.chain.admin.admin_state import Planned

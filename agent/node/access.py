@@ -1,7 +1,5 @@
 """Creates the components that admit new hosts and revoke access. They depend on the admin chain."""
 
-from __future__ import annotations
-
 import msgspec
 
 from agent.context.node_context import NodeContext

@@ -4,8 +4,6 @@ They keep grants, revocations and lock-outs only in the admin chain, and their m
 isn't in `agent.migrations`, because the chains and the inventory import that package.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Connects standard `logging` to the agent's log on stderr, and logged exceptions to `qd failures`."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import importlib

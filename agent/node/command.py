@@ -3,14 +3,15 @@
 This module never imports the console, and delays slow imports until the options have been validated.
 """
 
-from __future__ import annotations
-
 import faulthandler
 import gc
 import logging
 import sys
 from collections.abc import Callable, Container, Mapping
 from typing import Any
+lazy import asyncio
+lazy import pkgutil
+lazy import resource
 
 import click
 from click.core import ParameterSource
@@ -27,6 +28,15 @@ from agent.text.masking import mask_message
 from discovery.error_log import log_and_ignore
 from discovery.errors import LocalError, QuarterdeckError
 from discovery.text import error_text
+lazy from agent.alerts.route.receivers import FOLDER as CONTACTS
+lazy from agent.exec.undo_command import undo_overdue
+lazy from agent.mesh.admission.keyring import KeyFile
+lazy from agent.node.node import Node
+lazy from agent.system.install import build_id
+lazy from agent.system.runtime import heap
+lazy from agent.system.runtime.event_log import EventLog, LineWriter, wall_ms
+lazy from agent.text.stack_trace import stack_trace
+lazy from agent.text.textfiles import read_editable_file
 
 logger = logging.getLogger(__name__)
 
@@ -98,10 +108,6 @@ def _undo_overdue(home: Home) -> None:
     """
     with log_and_ignore(logger, "rolling back overdue changes", OSError):
         for folder in {change.parent for change in home.state.glob("*/*/unconfirmed/*")}:
-            import asyncio
-
-            from agent.exec.undo_command import undo_overdue
-
             asyncio.run(undo_overdue(folder))
 
 
@@ -112,15 +118,9 @@ def run(settings: Settings, home: Home) -> int:
     faulthandler.enable(STDERR_FD)
     # The imports make little garbage, so collecting during them only slows the start.
     gc.disable()
-    import asyncio
-
-    from agent.system.install import build_id
-    from agent.system.runtime import heap
-
     heap.use_one_heap()
     build_id.running_build()
-    from agent.node.node import Node
-
+    node_class = Node  # loads the agent's modules
     if settings.machine is not None:
         settings = _replace_machine(settings.machine, settings, home)
     gc.freeze()  # without a collection, which would take a tenth of the start and free a few hundred objects
@@ -129,7 +129,7 @@ def run(settings: Settings, home: Home) -> int:
     heap.avoid_huge_pages()
     _raise_descriptor_limit()
     try:
-        return asyncio.run(Node(settings, home).run())
+        return asyncio.run(node_class(settings, home).run())
     except QuarterdeckError:
         raise
     except Exception as error:
@@ -139,8 +139,6 @@ def run(settings: Settings, home: Home) -> int:
 
 def _replace_machine(function: str, settings: Settings, home: Home) -> Settings:
     """Calls `function` ("module:name") to install the simulated `Machine` of `qd demo`, and returns adjusted settings."""
-    import pkgutil
-
     try:
         install: Callable[[Settings, Home], Settings] = pkgutil.resolve_name(function)
     except (ImportError, AttributeError, ValueError) as error:
@@ -152,9 +150,6 @@ def _replace_machine(function: str, settings: Settings, home: Home) -> Settings:
 
 def _log_crash(settings: Settings, error: Exception) -> None:
     """Writes the stack trace of a bug that ends the agent. The node's own log is closed by then, or was never opened."""
-    from agent.system.runtime.event_log import EventLog, LineWriter
-    from agent.text.stack_trace import stack_trace
-
     writer = LineWriter()
     log = EventLog(settings.name or "", 0, settings.mesh, form=settings.log, writer=writer)
     log.log("log.error", id=None, logger=__name__, reason="the agent crashed", stack=stack_trace(error))
@@ -163,8 +158,6 @@ def _log_crash(settings: Settings, error: Exception) -> None:
 
 def _raise_descriptor_limit() -> None:
     """Raises the limit of open files as far as allowed: a link takes one descriptor, and a daemon takes three."""
-    import resource
-
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = min(OPEN_FILES_LIMIT, hard) if hard != resource.RLIM_INFINITY else OPEN_FILES_LIMIT
     if soft < wanted:
@@ -177,13 +170,6 @@ def check_self(settings: Settings, home: Home) -> int:
     Imports the modules that a start needs, and reads the mesh keys. An update also must not cost the host its operators or
     contacts, so their files have to be UTF-8.
     """
-    from agent.alerts.route.receivers import FOLDER as CONTACTS
-    from agent.mesh.admission.keyring import KeyFile
-    from agent.node.node import Node
-    from agent.system.install import build_id
-    from agent.system.runtime.event_log import wall_ms
-    from agent.text.textfiles import read_editable_file
-
     for path in (home.operators_file, *(home.config / CONTACTS).glob("[!.]*")):
         with log_and_ignore(logger, "checking a file's encoding", OSError):
             if path.is_file():
@@ -201,7 +187,7 @@ def main() -> None:
     except click.ClickException as error:
         click.echo(error_text(f"qd: agent: {error.format_message()}; see `qd-agent --help`"), err=True)
         sys.exit(USAGE_ERROR)
-    except (click.Abort, KeyboardInterrupt):
+    except click.Abort, KeyboardInterrupt:
         sys.exit(INTERRUPTED)
     except Exception as error:
         message = mask_message(str(error))

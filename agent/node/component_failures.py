@@ -1,7 +1,5 @@
 """Turns the agent's unexpected exceptions into a stack trace in the local log, an event and a row of `qd failures`."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

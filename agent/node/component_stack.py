@@ -1,7 +1,5 @@
 """Closes a node's components in the reverse order of their creation."""
 
-from __future__ import annotations
-
 import inspect
 import logging
 import sys

@@ -1,7 +1,5 @@
 """Creates all components of a node, grouped by startup stage."""
 
-from __future__ import annotations
-
 import msgspec
 
 from agent.mesh.network.relay import Relay

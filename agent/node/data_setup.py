@@ -1,7 +1,5 @@
 """Connects the data service, which replicates artifacts, to the node's membership and authorization rules."""
 
-from __future__ import annotations
-
 import time
 
 from agent.context.node_context import NodeContext

@@ -1,7 +1,5 @@
 """Startup stage that creates the node's member record and its gossip components."""
 
-from __future__ import annotations
-
 import os
 import random
 import time

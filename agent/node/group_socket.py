@@ -1,7 +1,5 @@
 """Serves read-only RPC methods to the host's own users on a Unix socket."""
 
-from __future__ import annotations
-
 import asyncio
 import grp
 import logging

@@ -1,10 +1,7 @@
 """Creates the objects that handle a node's RPC requests. `methods` and `served_lists` bind them to names."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cached_property
-from typing import TYPE_CHECKING, ParamSpec, TypeVar
 
 from agent.alerts.wiring.alert_setup import make_alerts
 from agent.exec.exec_sessions import ExecSessions
@@ -37,37 +34,33 @@ from agent.rpc.routing.op_methods import OpMethods
 from agent.rpc.routing.resolve import NodeResolver
 from agent.rpc.routing.sshd_methods import SshdMethods
 from agent.system.install.build_id import CodeWatch
-
-if TYPE_CHECKING:
-    from agent.alerts.collect.remote_rows import RemoteRows
-    from agent.alerts.reports.report_sources import ReportSources
-    from agent.alerts.wiring.alert_methods import AlertMethods
-    from agent.alerts.wiring.contact_methods import ContactMethods
-    from agent.checks.port_coverage import PortCoverage
-    from agent.checks.suggester import Suggester
-    from agent.images.image_watch import ImageWatch
-    from agent.jobs.job_obstacles import JobObstacles
-    from agent.metrics.exporter import Exporter
-    from agent.rpc.admin.audit_methods import AuditMethods
-    from agent.rpc.admin.chain_methods import ChainMethods
-    from agent.rpc.admin.operator_methods import OperatorMethods
-    from agent.rpc.doctor.doctor_methods import DoctorMethods
-    from agent.rpc.event_collector import EventCollector
-    from agent.rpc.history.past_usage import PastUsage
-    from agent.rpc.history.service_history import ServiceHistoryMethods
-    from agent.rpc.logs.search_methods import SearchMethods
-    from agent.rpc.nodes.node_page import NodePages
-    from agent.rpc.nodes.node_table import NodeTable
-    from agent.rpc.nodes.read_methods import ReadMethods
-    from agent.rpc.nodes.watch_methods import WatchMethods
-    from agent.rpc.routing.reach_methods import ReachMethods
-
-
-Params = ParamSpec("Params")
-Result = TypeVar("Result")
+lazy from agent.alerts.collect.alert_details import DetailSources
+lazy from agent.alerts.collect.remote_rows import RemoteRows
+lazy from agent.alerts.reports.report_sources import ReportSources
+lazy from agent.alerts.wiring.alert_methods import AlertMethods
+lazy from agent.alerts.wiring.contact_methods import ContactMethods
+lazy from agent.checks.port_coverage import PortCoverage
+lazy from agent.checks.suggester import Suggester
+lazy from agent.images.image_watch import ImageWatch
+lazy from agent.jobs.job_obstacles import JobObstacles
+lazy from agent.metrics.exporter import Exporter
+lazy from agent.rpc.admin.audit_methods import AuditMethods
+lazy from agent.rpc.admin.chain_methods import ChainMethods
+lazy from agent.rpc.admin.operator_methods import OperatorMethods
+lazy from agent.rpc.doctor.doctor_methods import DoctorMethods, SelfChecks
+lazy from agent.rpc.event_collector import EventCollector
+lazy from agent.rpc.history.past_usage import PastUsage
+lazy from agent.rpc.history.service_history import ServiceHistoryMethods
+lazy from agent.rpc.logs.host_search import HostSearch
+lazy from agent.rpc.logs.search_methods import SearchMethods
+lazy from agent.rpc.nodes.node_page import NodePages
+lazy from agent.rpc.nodes.node_table import NodeTable
+lazy from agent.rpc.nodes.read_methods import ReadMethods
+lazy from agent.rpc.nodes.watch_methods import WatchMethods
+lazy from agent.rpc.routing.reach_methods import ReachMethods
 
 
-def lazy(get_handler: Callable[[], Callable[Params, Result]]) -> Callable[Params, Result]:
+def lazy[**Params, Result](get_handler: Callable[[], Callable[Params, Result]]) -> Callable[Params, Result]:
     """Returns a function that looks up a handler only when it is called, and passes the arguments on.
 
     The handler's coroutine or stream is returned as it is, so cancelling or closing it needs no forwarding.
@@ -222,8 +215,6 @@ class NodeHandlers:
 
     @cached_property
     def _pages(self) -> NodePages:
-        from agent.rpc.nodes.node_page import NodePages
-
         return NodePages(
             self.context,
             self._swim,
@@ -238,8 +229,6 @@ class NodeHandlers:
 
     @cached_property
     def read_methods(self) -> ReadMethods:
-        from agent.rpc.nodes.read_methods import ReadMethods
-
         return ReadMethods(
             self.context,
             self._federation,
@@ -254,22 +243,16 @@ class NodeHandlers:
 
     @cached_property
     def service_history(self) -> ServiceHistoryMethods:
-        from agent.rpc.history.service_history import ServiceHistoryMethods
-
         return ServiceHistoryMethods(
             self.context, self._chains.store, self._history_sources, self.workload.host_services
         )
 
     @cached_property
     def event_collector(self) -> EventCollector:
-        from agent.rpc.event_collector import EventCollector
-
         return EventCollector(self.context, self.fanout)
 
     @cached_property
     def chain_methods(self) -> ChainMethods:
-        from agent.rpc.admin.chain_methods import ChainMethods
-
         return ChainMethods(
             self.context,
             self._swim,
@@ -281,8 +264,6 @@ class NodeHandlers:
 
     @cached_property
     def audit_methods(self) -> AuditMethods:
-        from agent.rpc.admin.audit_methods import AuditMethods
-
         return AuditMethods(
             self.context,
             self.fanout,
@@ -294,35 +275,25 @@ class NodeHandlers:
 
     @cached_property
     def reach_methods(self) -> ReachMethods:
-        from agent.rpc.routing.reach_methods import ReachMethods
-
         return ReachMethods(self.context, self._new_fanout(), self.sshd_methods.caller_name)
 
     @cached_property
     def past_usage(self) -> PastUsage:
-        from agent.rpc.history.past_usage import PastUsage
-
         return PastUsage(self.context, self._swim, self.fanout, self.lists, self._chains, self._name_of)
 
     @cached_property
     def operator_methods(self) -> OperatorMethods:
-        from agent.rpc.admin.operator_methods import OperatorMethods
-
         return OperatorMethods(
             self._chains, self.workload.access.copied_lines, self.fanout.inventory, self.lists
         )
 
     @cached_property
     def _table(self) -> NodeTable:
-        from agent.rpc.nodes.node_table import NodeTable
-
         federation = self._federation
         return NodeTable(self.context.home, self._swim, federation, self._member_rows, federation.inventory)
 
     @cached_property
     def _watch_methods(self) -> WatchMethods:
-        from agent.rpc.nodes.watch_methods import WatchMethods
-
         return WatchMethods(
             self.context,
             self._swim,
@@ -336,21 +307,14 @@ class NodeHandlers:
 
     @cached_property
     def alert_methods(self) -> AlertMethods:
-        from agent.alerts.wiring.alert_methods import AlertMethods
-
         return AlertMethods(self.context, self.alerts, self.fanout, self._watch_methods.watch)
 
     @cached_property
     def contact_methods(self) -> ContactMethods:
-        from agent.alerts.wiring.contact_methods import ContactMethods
-
         return ContactMethods(self.context, self.alerts, self.fanout, self.lists)
 
     @cached_property
     def search_methods(self) -> SearchMethods:
-        from agent.rpc.logs.host_search import HostSearch
-        from agent.rpc.logs.search_methods import SearchMethods
-
         workload = self.workload
         host_search = HostSearch(
             self.context,
@@ -372,8 +336,6 @@ class NodeHandlers:
 
     @cached_property
     def doctor_methods(self) -> DoctorMethods:
-        from agent.rpc.doctor.doctor_methods import DoctorMethods, SelfChecks
-
         return DoctorMethods(
             SelfChecks(self.context, self._federation, self._chains, self._code_watch),
             self._swim,
@@ -390,34 +352,23 @@ class NodeHandlers:
 
     @cached_property
     def image_watch(self) -> ImageWatch:
-        from agent.images.image_watch import ImageWatch
-
         return ImageWatch(self.context, self.resources.tasks.of("images"))
 
     @cached_property
     def suggester(self) -> Suggester:
-        from agent.checks.suggester import Suggester
-
         return Suggester(self.port_coverage)
 
     @cached_property
     def port_coverage(self) -> PortCoverage:
-        from agent.checks.port_coverage import PortCoverage
-
         workload = self.workload
         return PortCoverage(self._swim, self._chains, workload.host_services, workload.checks.of_mesh)
 
     @cached_property
     def job_obstacles(self) -> JobObstacles:
-        from agent.jobs.job_obstacles import JobObstacles
-
         return JobObstacles(self.context, self.fanout)
 
     def _remote_rows(self) -> RemoteRows:
         """Creates the reader through which alert rules get the lists of all nodes, such as their daemons and disks."""
-        # Imported late, because these load the views, which only nodes that send notifications need.
-        from agent.alerts.collect.alert_details import DetailSources
-        from agent.alerts.collect.remote_rows import RemoteRows
 
         async def cause_in_log(node: int, name: str) -> str:
             swim = self._swim
@@ -432,8 +383,6 @@ class NodeHandlers:
         return RemoteRows(self.context.mesh, self._federation, sources, lambda: self.alerts.spec.values())
 
     def _report_sources(self) -> ReportSources:
-        # Imported late, because only the node that sends reports needs it.
-        from agent.alerts.reports.report_sources import ReportSources
 
         async def frame() -> WatchFrame:
             return self.alert_methods.with_alerts(await self._watch_methods.whole_frame())
@@ -442,8 +391,6 @@ class NodeHandlers:
 
     def exporter(self) -> Exporter:
         """Creates this node's Prometheus exporter."""
-        from agent.metrics.exporter import Exporter  # late: only a node with --metrics needs it
-
         return Exporter(
             self.context,
             self.alerts,

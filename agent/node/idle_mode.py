@@ -8,8 +8,6 @@ Host failures are then detected by TCP keepalives to the few members that this n
 The kernel sends one keepalive per second, without waking the agent at either end.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Iterable

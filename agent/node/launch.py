@@ -1,7 +1,5 @@
 """Starts a node's components in order: the SSH server, the engine, gossip, and then the background tasks."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Authorizes SSH logins to this node by their public key, and reports refused logins."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time
@@ -9,7 +7,7 @@ from collections import Counter, deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, cast
+from typing import cast
 
 from agent.context.node_context import NodeContext
 from agent.mesh.access.authority import Authority
@@ -35,9 +33,7 @@ from discovery.member import Addr, Member, addr_text
 from discovery.sshkey import fingerprint
 from discovery.swim import Swim
 from discovery.time_units import HOUR_S, MINUTE_S
-
-if TYPE_CHECKING:
-    from agent.exec.ssh_console.ssh_console import SshConsole
+lazy from agent.exec.ssh_console.ssh_console import SshConsole
 
 logger = logging.getLogger(__name__)
 
@@ -218,8 +214,6 @@ class LinkAuth:
         if not role_suffices(session.login.role, "observe"):
             raise Refused("role", f"this needs role observe, and the key has {session.login.role}")
         if self._ssh_console is None:
-            from agent.exec.ssh_console.ssh_console import SshConsole
-
             self._ssh_console = SshConsole(self.context, self._reauthorize)
         return self._ssh_console.start_session(session)
 

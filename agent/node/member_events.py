@@ -1,7 +1,5 @@
 """Turns the outputs (effects) of the gossip protocol into log entries and notifications for other components."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from dataclasses import dataclass

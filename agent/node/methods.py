@@ -1,7 +1,5 @@
 """Binds each RPC method that a node serves to its handler. `agent.protocol.rights` defines who may call each."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from agent.exec.self_test import SelfTest

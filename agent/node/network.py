@@ -1,7 +1,5 @@
 """Startup stage that creates the connection pool, routing, key rotation and federation."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import msgspec

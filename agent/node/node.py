@@ -6,8 +6,6 @@ Each startup stage is a module of this package. `resources` opens files and sock
 components in reverse order.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -1,7 +1,5 @@
 """Decides whether anything is happening on this node that its polls have to follow."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Iterator

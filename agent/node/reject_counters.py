@@ -1,7 +1,5 @@
 """Counts the packets, logins and requests that a node has refused or dropped since it started."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import msgspec

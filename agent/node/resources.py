@@ -1,7 +1,5 @@
 """First startup stage: opens the keys, the node's folder and journal, the sockets and the event log."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import logging

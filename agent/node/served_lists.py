@@ -1,7 +1,5 @@
 """Binds each list that a node serves to the functions that supply its rows."""
 
-from __future__ import annotations
-
 import os
 
 from agent.host.access_history import AccessHistory
@@ -47,6 +45,11 @@ from agent.protocol.lists.unwatched import UNWATCHED
 from agent.protocol.self_test_result import last_self_test
 from agent.rpc.doctor.unwatched import Sources, Unwatched
 from agent.text.host_json import with_os_text
+lazy from agent.host.logins import read_logins
+lazy from agent.host.services.descriptions import describe_service
+lazy from agent.host.timers.timer_list import read_timers
+lazy from agent.rpc.admin.setting_rows import setting_rows
+lazy from agent.spec.read_only_skips import skipped_checks
 
 
 def serve_lists(handlers: NodeHandlers) -> None:
@@ -87,15 +90,11 @@ def serve_lists(handlers: NodeHandlers) -> None:
         return await handlers.image_watch.images(query)
 
     async def settings(query: Query) -> Report[ListedSetting]:
-        from agent.rpc.admin.setting_rows import setting_rows  # late: only `qd config` needs it
-
         tags = handlers.gossip.swim.local.record.tags
         actual = {"name": context.name, "port": context.local_addr[1], "tag": tags}
         return Report(setting_rows(context.host_settings, actual))
 
     async def description(query: Query) -> Report[DescribedService]:
-        from agent.host.services.descriptions import describe_service
-
         return await describe_service(workload.host_services, query)
 
     async def defects(query: Query) -> Report[ListedDefect]:
@@ -155,14 +154,10 @@ def serve_lists(handlers: NodeHandlers) -> None:
 
 
 async def _timers(query: Query) -> Report[ListedTimer]:
-    from agent.host.timers.timer_list import read_timers
-
     return await read_timers()
 
 
 async def _logins(query: Query) -> Report[ListedLogin]:
-    from agent.host.logins import read_logins
-
     return await read_logins(query)
 
 
@@ -225,7 +220,6 @@ def _skipped_checks(handlers: NodeHandlers) -> list[UnreadSource]:
     record = handlers.gossip.swim.local.record
     if not record.is_read_only:
         return []
-    from agent.spec.read_only_skips import skipped_checks  # late: most hosts aren't read-only
 
     reason = "a read-only host runs no command checks; run the command from cron with `qd heartbeat` instead"
     names = skipped_checks(handlers.workload.chains.spec, record)

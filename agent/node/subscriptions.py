@@ -5,8 +5,6 @@ The wrapper `guard` is for single events: a subscriber that raises misses that e
 state: a subscriber that raises is called again with the latest update.
 """
 
-from __future__ import annotations
-
 import time
 
 from agent.chain.admin.admin_state import AdminState

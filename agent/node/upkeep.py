@@ -1,7 +1,5 @@
 """Periodic housekeeping of a running node, its status line for systemd, and stopping when stdin closes."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import logging

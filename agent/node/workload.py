@@ -3,13 +3,10 @@
 These are the daemon engine, the replicated logs (chains), artifact storage, host monitors and operation handlers.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -67,10 +64,8 @@ from discovery.identity import id_text
 from discovery.lifecycle import Cause, CauseCode
 from discovery.member import Record, Vitals
 from discovery.swim import Swim
-
-if TYPE_CHECKING:
-    from agent.checks.check_loop import CheckLoop
-    from agent.jobs.health_gate import HealthGate
+lazy from agent.checks.check_loop import CheckLoop
+lazy from agent.jobs.health_gate import HealthGate
 
 
 class Workload(msgspec.Struct, frozen=True):
@@ -172,8 +167,6 @@ def make_workload(
     )
 
     def make_check_loop() -> CheckLoop:
-        from agent.checks.check_loop import CheckLoop  # late: only a spec with checks needs it
-
         inventory = network.federation.inventory
         return CheckLoop(context, swim, inventory, fanout, lacks_right, host_services)
 
@@ -181,8 +174,6 @@ def make_workload(
     host_services.ports.wanted = checks.ports
 
     def make_health_gate() -> HealthGate:
-        from agent.jobs.health_gate import HealthGate  # late: an idle agent needs none of it
-
         return HealthGate(host_services, checks, fanout, name_of)
 
     jobs = JobManager(context, swim, router, fanout, engine, assignments, chains, make_health_gate, name_of)

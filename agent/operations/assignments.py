@@ -4,8 +4,6 @@ The results go to the engine as intents. Every node computes its own assignments
 scheduler. A node starts nothing until it has joined: seeing no peers, it would take over the work of the whole mesh.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time
@@ -37,6 +35,7 @@ from agent.system.runtime.shutdown import Shutdown
 from discovery.lifecycle import State
 from discovery.member import Member
 from discovery.swim import Swim
+lazy from agent.text.formatting import age
 
 logger = logging.getLogger(__name__)
 
@@ -220,7 +219,6 @@ class Assignments:
         origin = self.restore.origins.get(name)
         if origin is None:
             return ""
-        from agent.text.formatting import age  # imported here because an idle agent needs no views
 
         return f"from the snapshot of {origin.node}, {age(origin.age_ms)} old"
 

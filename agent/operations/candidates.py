@@ -1,7 +1,5 @@
 """Describes the members of a mesh as candidates for the placement of daemons."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from agent.spec.placement import Candidate, may_run

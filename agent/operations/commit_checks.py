@@ -1,7 +1,5 @@
 """Pre-commit checks of an op that need more than the admin chain: membership, versions, and any unconfirmed spec."""
 
-from __future__ import annotations
-
 import hashlib
 import logging
 from collections.abc import Mapping
@@ -33,6 +31,7 @@ from discovery.member import Member
 from discovery.swim import Swim
 from discovery.versions import require_one_version
 from discovery.wording import some_names
+lazy from agent.spec.route_rules import unknown_contact
 
 logger = logging.getLogger(__name__)
 
@@ -219,8 +218,6 @@ class CommitChecks:
         Contacts that the `current` spec's routes already use are accepted. A spec that was applied before isn't
         checked, so that it can always be restored.
         """
-        from agent.spec.route_rules import unknown_contact  # late: most specs have no routes
-
         if any(earlier.sha256 == sha256 for earlier in self.admin.state().specs):
             return
         contacts = {name for name, contact in self.admin.state().contacts.items() if not contact.ping_ms}

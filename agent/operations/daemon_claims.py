@@ -1,7 +1,5 @@
 """Tracks which daemons each node claims. Nodes gossip their claims, so that placement leaves those daemons in place."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 
 from agent.operations.node_chains import NodeChains

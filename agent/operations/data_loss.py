@@ -5,11 +5,8 @@ the record that created it is still stored, and was otherwise lost. A loss is re
 `qd ack data-loss`.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Mapping
-from typing import TypeVar
 
 import msgspec
 
@@ -24,8 +21,7 @@ from agent.protocol.lists.defects import DATA_LOSS, DATA_LOSS_ACK
 from agent.spec.spec_file import FleetSpec
 from discovery.identity import id_text
 from discovery.wording import some_names
-
-S = TypeVar("S", bound=Secret)
+lazy from agent.protocol.saved_specs import saved_spec_name
 
 HOLDINGS_FACT = "admin holdings"
 
@@ -146,7 +142,7 @@ class DataLoss:
         losses = self._losses(is_alone=is_alone)
         return [*losses, f"or accept the loss with `qd ack {DATA_LOSS}`"] if losses else []
 
-    def _still_held(self, held: Mapping[str, S], current: Mapping[str, S]) -> dict[str, S]:
+    def _still_held[S: Secret](self, held: Mapping[str, S], current: Mapping[str, S]) -> dict[str, S]:
         """Returns the secrets or contacts to track: `current` ones stored here, and `held` ones that nobody removed."""
         if not self._values.holder:
             return {}
@@ -189,7 +185,7 @@ class DataLoss:
         self._store.problems[:] = self._store.unsupported.values()
         self._context.journal.problems.clear()
 
-    def _lost_names(
+    def _lost_names[S: Secret](
         self, held: Mapping[str, S], current: Mapping[str, S], is_alone: bool = False
     ) -> list[str]:
         """Returns the names of the secrets or contacts whose entry in the admin log, or whose value, was lost.
@@ -224,8 +220,6 @@ class DataLoss:
 
     def _apply_command(self, sha256: str) -> str:
         """Returns the `qd apply` command that restores a saved spec, from this host or else the operator's machine."""
-        from agent.protocol.saved_specs import saved_spec_name  # late: only needed after a loss
-
         name = saved_spec_name(self._context.mesh, sha256)
         local = self._context.home.config / name
         return f"qd apply {local if local.exists() else f'~/.config/quarterdeck/{name}'}"

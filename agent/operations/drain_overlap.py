@@ -1,7 +1,5 @@
 """Keeps the daemons of a drained node running until other nodes have healthy copies of them."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -23,7 +21,7 @@ logger = logging.getLogger(__name__)
 POLL_INTERVAL_S = 0.3
 POLL_TIMEOUT_S = 2.0
 HAS_PROCESS = ("starting", "running", "stopping")
-Placed = Mapping[str, Collection[int]]
+type Placed = Mapping[str, Collection[int]]
 """The ids of the nodes that each daemon is placed on, by daemon name."""
 
 

@@ -5,8 +5,6 @@ the admin state and notifies its subscribers. The node's own journal is replicat
 records can be read after the node goes down.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib
@@ -14,7 +12,7 @@ import logging
 import re
 import time
 from collections.abc import Callable, Coroutine
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from agent.chain.admin.access_record import AccessRecord, is_access_op
 from agent.chain.admin.admin_chain import AdminChain
@@ -68,9 +66,8 @@ from discovery.sshsig import SignerKey
 from discovery.swim import Swim
 from discovery.time_units import DAY_S
 from discovery.wording import some_names
-
-if TYPE_CHECKING:
-    from agent.chain.admin.audit_reader import AuditReader
+lazy from agent.chain.admin.audit_reader import AuditReader
+lazy from agent.spec.diff import changes_text
 
 logger = logging.getLogger(__name__)
 
@@ -381,8 +378,6 @@ class NodeChains:
         previous = self.spec_record
         changes = None
         if previous is not None:
-            from agent.spec.diff import changes_text  # late: a start needs no comparison
-
             changes = changes_text(self.spec, spec)
         self.spec = spec
         self.spec_record = record
@@ -499,8 +494,6 @@ class NodeChains:
     def audit(self) -> AuditReader:
         """The reader of the audit log. Imported at first use, because an idle agent doesn't need it."""
         if self._audit is None:
-            from agent.chain.admin.audit_reader import AuditReader
-
             context = self._context
             self._audit = AuditReader(
                 self.admin, self.store, context.journal, own=node_chain(context.id), me=context.id

@@ -1,7 +1,5 @@
 """Manages this node's tags: the configured tags, plus changes by `qd tag`, which persist across restarts."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time
@@ -30,7 +28,7 @@ logger = logging.getLogger(__name__)
 
 COPY_FILE = "tags.json"
 """A copy of the tag changes. Without them, a host would drop out of the checks and daemons that select it."""
-Change = tuple[str | None, str | None]
+type Change = tuple[str | None, str | None]
 """(configured value, new value) of a tag that `qd tag` changed. None means that the tag is absent."""
 
 

@@ -4,8 +4,6 @@ A host that lost its journal, or was restored from a disk snapshot, may have no 
 acknowledged and replicated to other members, so the admin chain is authoritative.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import logging

@@ -5,8 +5,6 @@ All other hosts, including any that join or return later, poll their peers until
 hold. The sender decides that from the receiver's admission (`agent.spec.secret_rights`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

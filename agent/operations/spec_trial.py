@@ -4,8 +4,6 @@ Each node rolls back by its own clock, even without a network. The node that com
 rollback on the admin chain, for nodes that join later.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """Reads and installs upgrades with apt-get. On some systems `apt` is a wrapper, and its output isn't meant for programs."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import functools

@@ -1,7 +1,5 @@
 """Reads and installs upgrades with dnf, versions 4 and 5."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os

@@ -1,7 +1,5 @@
 """Compares kernel releases, and selects the packages of old kernels for removal. Pure."""
 
-from __future__ import annotations
-
 import itertools
 import re
 from collections.abc import Collection, Iterable
@@ -16,7 +14,7 @@ _RELEASE_PACKAGE = re.compile(
 """Matches apt packages that belong to one kernel release, such as `linux-modules-extra-6.8.0-40-generic`."""
 _RELEASE_SUFFIX = re.compile(r".*-(\d+\.\d+\.\d+[^:]*)")
 """The release at the end of any package's name, as in `zfs-modules-6.1.0-9-amd64`."""
-_Version = tuple[tuple[int, ...], ...]
+type _Version = tuple[tuple[int, ...], ...]
 
 
 class _Kernel(NamedTuple):

@@ -1,7 +1,5 @@
 """Defines the package manager interface, and runs package tools non-interactively. All calls block."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,11 +1,9 @@
 """Package state that child processes pass to the agent, and the fingerprint that shows when the state is outdated."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from pathlib import Path
-from typing import Literal, TypeVar
+from typing import Literal
 
 import msgspec
 
@@ -16,8 +14,6 @@ from agent.system.platform.privileges import is_confined
 from agent.text.masking import Source, mask
 from discovery.time_units import WEEK_MS
 from discovery.wording import some_names, span_text
-
-S = TypeVar("S", bound=msgspec.Struct)
 
 STATE_FILE = "patches.json"
 REFRESH_FILE = "refresh.json"
@@ -225,11 +221,11 @@ def stamp_files(folder: Path) -> str:
     return " ".join(parts)
 
 
-def load(path: Path, kind: type[S]) -> S | None:
+def load[S: msgspec.Struct](path: Path, kind: type[S]) -> S | None:
     """Decodes a JSON file as `kind`; None if the file is missing or corrupt."""
     try:
         return msgspec.json.decode(path.read_bytes(), type=kind)
-    except (OSError, msgspec.MsgspecError):
+    except OSError, msgspec.MsgspecError:
         return None
 
 

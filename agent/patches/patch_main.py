@@ -4,8 +4,6 @@ It runs outside the agent's systemd unit, because an upgrade may restart the age
 the first change. It forwards the package manager's output, and writes its result to a file.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import os

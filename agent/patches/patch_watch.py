@@ -4,8 +4,6 @@ The agent only polls file timestamps. When they change, a short-lived process re
 on disk, and only the counts stay in memory.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math
@@ -47,6 +45,8 @@ from discovery.error_log import log_and_ignore
 from discovery.errors import Refused
 from discovery.member import PatchCounts
 from discovery.time_units import DAY_MS, HOUR_S
+lazy from agent.exec.remote_command import CommandRecord, RemoteCommand
+lazy from agent.system.processes.reader import Reader, ReaderFailed
 
 logger = logging.getLogger(__name__)
 
@@ -93,8 +93,6 @@ async def find_stale_units(context: NodeContext, adopted: Iterable[str]) -> Stal
 
     The `adopted` units, which the agent manages as daemons, never count as restartable.
     """
-    from agent.system.processes.reader import Reader, ReaderFailed
-
     if os.geteuid() != 0:
         return StaleUnits()
     reader = Reader("agent.patches.replaced_code:read_stale_units", list[str], StaleUnits, is_heavy=False)
@@ -344,8 +342,6 @@ class PatchWatch:
 
         Makes no prediction if the pending upgrades or the running units are unknown.
         """
-        from agent.system.processes.reader import Reader, ReaderFailed
-
         self._forecast_error = None
         state = self._full_state().as_of(wall_ms())
         if state.manager is None or state.packages is None or self._units.value.pids is None:
@@ -405,8 +401,6 @@ class PatchWatch:
 
         Returns an error message if the fetch couldn't start or timed out.
         """
-        from agent.exec.remote_command import CommandRecord, RemoteCommand  # late: most days it isn't needed
-
         if self._context.settings.read_only:
             logger.debug("not refreshing the package lists: the agent is read-only")
             return "package lists were not fetched, because the host is read-only"
@@ -435,8 +429,6 @@ class PatchWatch:
 
     async def _read(self, *, forced: bool = False) -> None:
         """Reads the packages if their files have changed, and in any case if `forced`."""
-        from agent.system.processes.reader import Reader, ReaderFailed
-
         stamp = await self._stamp()
         if forced:
             with log_and_ignore(logger, "deleting the cached package state", OSError):

@@ -1,7 +1,5 @@
 """Detects the host's package manager, and reads the pending upgrades. Runs in a short-lived process."""
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """Detects whether this host needs a reboot: from the distribution's flag file or tool, else by comparing kernels."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

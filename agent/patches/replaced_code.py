@@ -3,8 +3,6 @@
 Runs in a short-lived process, because reading a process's memory map can hang.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

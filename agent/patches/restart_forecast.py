@@ -1,7 +1,5 @@
 """Predicts the unit restarts that pending upgrades will need, for `qd patch --dry-run`. Runs in a short-lived process."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Sequence

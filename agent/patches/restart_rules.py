@@ -4,8 +4,6 @@ The rules are cautious: a skipped unit only runs old code until the next reboot,
 host, its VMs and containers, or its storage.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import logging

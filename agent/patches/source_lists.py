@@ -1,7 +1,5 @@
 """Fetches the package lists, and tracks how current each repository's list is. All calls block."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable
 from pathlib import Path

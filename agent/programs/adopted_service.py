@@ -4,8 +4,6 @@ The service's manager is systemd or the container engine. A note file preserves 
 the agent.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -64,7 +62,7 @@ UNKNOWN_AFTER = 2
 """Number of consecutive failed polls after which a service's state is reported as unknown."""
 RECHECK_S = 5.0
 """Delay before polling a service again after a failed poll, or while a start or restart is pending."""
-SendEvent = Callable[[DaemonLifecycle], None]
+type SendEvent = Callable[[DaemonLifecycle], None]
 
 
 class AdoptionContext(NamedTuple):

@@ -3,21 +3,22 @@
 Adopted services keep running when the agent exits, or when they are removed from the spec.
 """
 
-from __future__ import annotations
+from __future__ import annotations  # noqa: TID251
 
 import logging
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from agent.spec.spec_file import DaemonSpec
 from agent.system.processes.process_id import boot_id
 from discovery.errors import Refused
-
-if TYPE_CHECKING:  # loaded when it is first needed
-    from agent.host.services.manager_watch import ServiceManager
-    from agent.programs.adopted_service import AdoptedService, SendEvent
+lazy from agent.host.services.containers.container_manager import ContainerManager
+lazy from agent.host.services.containers.container_services import Containers
+lazy from agent.host.services.manager_watch import ServiceManager
+lazy from agent.host.services.systemd.unit_manager import SystemdManager
+lazy from agent.programs.adopted_service import AdoptedService, AdoptionContext, read_note
+lazy from agent.programs.reconciler.inputs import DaemonLifecycle
 
 logger = logging.getLogger(__name__)
 
@@ -36,7 +37,7 @@ class ServiceAdoption:
     folder: Path
     manager: Callable[[str], ServiceManager]
     """Returns the manager for a kind of service: units or containers."""
-    send_event: SendEvent
+    send_event: Callable[[DaemonLifecycle], None]
     report_problem: Callable[[str, str], None]
     on_change: Callable[[], object]
 
@@ -55,8 +56,6 @@ class ServiceAdoption:
                 service.define(spec)
         for name, spec in specs.items():
             if name not in self._services and spec.adopts is not None:
-                from agent.programs.adopted_service import AdoptedService, AdoptionContext
-
                 logger.debug("daemon %s: adopting its service", name)
                 context = AdoptionContext(
                     self.send_event, self.report_problem, self.on_change, self.is_host_leaving
@@ -71,8 +70,6 @@ class ServiceAdoption:
         """
         was_running = {}
         for name, spec in specs.items():
-            from agent.programs.adopted_service import read_note
-
             if spec.adopts is None:
                 continue
             note = read_note(self.folder / name / NOTE_FILE)
@@ -131,10 +128,6 @@ class ServiceManagers:
 
     def get(self, kind: str) -> ServiceManager:
         if kind not in self._managers:
-            from agent.host.services.containers.container_manager import ContainerManager
-            from agent.host.services.containers.container_services import Containers
-            from agent.host.services.systemd.unit_manager import SystemdManager
-
             containers = Containers(dict, lambda name: None)
             self._managers[kind] = (
                 SystemdManager(self._node) if kind == "unit" else ContainerManager(containers)

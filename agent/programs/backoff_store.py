@@ -4,8 +4,6 @@ Times use the monotonic clock, which all processes share until a reboot. After a
 wall clock, and the reconciler caps each restored backoff at its maximum.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

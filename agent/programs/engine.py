@@ -5,8 +5,6 @@ and its peers, and passes its results to the supervisor, gossip, the event log a
 (drain, cordon and maintenance) are stored durably, and restored when the agent restarts.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -4,8 +4,6 @@
 dropped without `await runtime.shutdown()` cancels its tasks and raises a ResourceWarning.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -8,8 +8,6 @@ An exception from a dispatcher or from the journal, even `SystemExit`, is report
 stops the executor.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time
@@ -40,7 +38,7 @@ class ActionDispatcher(Protocol):
         """Starts an action. Raises DispatchError if the action can't start, whether permanently or only for now."""
 
 
-OutcomeWriter = Callable[[Action, Disposition], None]
+type OutcomeWriter = Callable[[Action, Disposition], None]
 """Stores how an action ended, in the action chain. May raise; that is counted."""
 
 

@@ -1,7 +1,5 @@
 """Detects daemon crashes on a full disk, so that the daemon can restart as soon as there is free space."""
 
-from __future__ import annotations
-
 import logging
 from functools import partial
 from pathlib import Path

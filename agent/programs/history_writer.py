@@ -4,8 +4,6 @@ The history goes to the node's journal. Three members hold a copy, so the histor
 executor records how actions ended.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """Collects host-level failures: failed services, unplanned reboots and out-of-memory (OOM) kills."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping

@@ -7,8 +7,6 @@ An exception from a probe, a callback or the recorder, even `SystemExit`, become
 event ends the loop. The reconciler reads no clock, so the loop timestamps each event as it leaves the queue.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time
@@ -49,17 +47,18 @@ from agent.system.files.disk_threads import writes_done
 from agent.system.runtime.ticker import longer_when_idle
 from discovery.bounded_dict import BoundedDict
 from discovery.errors import LocalError
+lazy from agent.programs.reconciler.snapshot_json import document
 
 logger = logging.getLogger(__name__)
 logger.addHandler(logging.NullHandler())  # a program that embeds the runtime decides what reaches its stderr
 
-RttProbe = Callable[[], Iterable[tuple[Id, float]]]
+type RttProbe = Callable[[], Iterable[tuple[Id, float]]]
 """Returns (peer, round trip in ms) pairs, preferably only those measured since the last poll."""
-HealthProbe = Callable[[], Iterable[tuple[Id, Health, str]]]
+type HealthProbe = Callable[[], Iterable[tuple[Id, Health, str]]]
 """Returns (peer, health, reason or "") triples."""
-EventProbe = Callable[[], Iterable[Event]]
+type EventProbe = Callable[[], Iterable[Event]]
 """Returns events of any kind; they are folded within the tick that polls them."""
-Scorer = Callable[[Id], Mapping[Id, float | None]]
+type Scorer = Callable[[Id], Mapping[Id, float | None]]
 """Scores each node as a holder of the given chain, from 0 to 1. Nodes that may not hold the chain are left out."""
 REPEATED_FAILURE_MS = 30_000
 """Time before a failure that repeats for the same reason is recorded again. The counters count every occurrence."""
@@ -85,8 +84,8 @@ class LoopClosed(LocalError):
     """Raised if an event couldn't be queued because the node loop has ended."""
 
 
-FoldResult = asyncio.Future[Transition | None]
-QueueItem = tuple[Event, FoldResult | None]
+type FoldResult = asyncio.Future[Transition | None]
+type QueueItem = tuple[Event, FoldResult | None]
 """An event, and the future that receives the result of its fold if the publisher waits for that."""
 
 
@@ -280,8 +279,6 @@ class MeshLoop:
 
         `show` converts a node id to its displayed form.
         """
-        from agent.programs.reconciler.snapshot_json import document  # late: only needed on request
-
         self._publish_snapshot()
         fields = document(self.snapshot, self.now_ms(), show)
         fields["stats"] = self.stats()

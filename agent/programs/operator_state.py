@@ -1,7 +1,5 @@
 """Operator settings of a node, stored across restarts: its drain, its cordon, its maintenance."""
 
-from __future__ import annotations
-
 import msgspec
 
 from agent.chain.journal.journal import OVERRIDE, STANDING, Journal

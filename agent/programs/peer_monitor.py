@@ -5,8 +5,6 @@ Samples expire, so every member is sampled repeatedly. In a very large mesh, hea
 count as unknown in between. Unhealthy members are always sampled before their sample expires.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator, Mapping
 

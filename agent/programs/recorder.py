@@ -6,8 +6,6 @@ because an updated node starts with the same options. A disk error ends the reco
 as soon as they are folded, whole lines in one write, so the file of a killed process ends with a whole line.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from pathlib import Path
@@ -19,6 +17,7 @@ from agent.programs.reconciler.inputs import Event, Id, encode_line
 from agent.programs.reconciler.tuning import EngineConfig
 from agent.system.files.disk_threads import write_later
 from discovery.errors import LocalError
+lazy from agent.programs.reconciler.replay import RunHeader
 
 logger = logging.getLogger(__name__)
 
@@ -42,8 +41,6 @@ class Recorder:
         self._batches: deque[list[bytes]] = deque()
         """Lines that wait for the writer thread."""
         try:
-            from agent.programs.reconciler.replay import RunHeader
-
             _rotate(path)
             self._file: BinaryIO = path.open("wb", buffering=0)
             self._file.write(msgspec.json.encode(RunHeader(this_node, config.overrides())) + b"\n")

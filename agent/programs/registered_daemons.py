@@ -1,7 +1,5 @@
 """Daemons that run in the engine's own process. `EngineRuntime.register_daemon` is the entry point."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterable
 from typing import Protocol

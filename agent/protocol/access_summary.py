@@ -1,7 +1,5 @@
 """The part of `access.json` that every `qd` command reads, because loading the records would slow its start. Pure."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """Health values of daemons, units and containers, shared by the host monitors, the SDK and the reconciler."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 
 
@@ -13,6 +11,6 @@ class DaemonHealth(StrEnum):
     UNHEALTHY = "unhealthy"
 
 
-Condition = tuple[DaemonHealth, str]
+type Condition = tuple[DaemonHealth, str]
 """A health value and its reason, which may be empty."""
 HEALTHY_CONDITION: Condition = (DaemonHealth.HEALTHY, "")

@@ -1,7 +1,5 @@
 """Defines `FailureRecord`, which describes a node's failure in memory, in state snapshots and in the journal."""
 
-from __future__ import annotations
-
 import msgspec
 
 AGENT_SOURCE = "agent"

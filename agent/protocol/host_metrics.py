@@ -4,8 +4,6 @@ The keys of `qd nodes`, table columns, plots, the history and the Prometheus met
 Nodes send and store each value as an integer, multiplied by the metric's `scale`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from math import log2
 from typing import NamedTuple

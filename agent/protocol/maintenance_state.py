@@ -1,7 +1,5 @@
 """The maintenance states of a node, in a separate module so that importing them doesn't load the reconciler."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 
 

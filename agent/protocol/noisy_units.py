@@ -1,7 +1,5 @@
 """Names of services whose failure is no reason for an alert. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from fnmatch import fnmatchcase
 

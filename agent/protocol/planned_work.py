@@ -1,7 +1,5 @@
 """Distinguishes planned work on a node from unexpected problems. Pure."""
 
-from __future__ import annotations
-
 from discovery.lifecycle import State
 from discovery.member import Record
 from discovery.time_units import HOUR_MS

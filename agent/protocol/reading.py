@@ -1,14 +1,11 @@
 """Caches the last value read from a data source, and tracks failed reads so that stale data isn't taken as healthy."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
 import time
 from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass
-from typing import Generic, TypeVar
 
 from agent.protocol.lists.listing import UnreadSource
 from discovery.errors import Refused, Unreachable
@@ -17,14 +14,13 @@ from discovery.wording import span_text
 logger = logging.getLogger(__name__)
 
 
-T = TypeVar("T")
 NEVER = float("-inf")
 READ_TIMEOUT_S = 30.0
 """Timeout for one read, which continues in the background after the caller stops waiting."""
 
 
 @dataclass
-class Reading(Generic[T]):
+class Reading[T]:
     """The last value and the read status of a data source, such as systemd.
 
     `value` is retained after a failed read. All times come from `clock`.

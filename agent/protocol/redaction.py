@@ -4,10 +4,8 @@ Each function handles one type of response, and leaves its argument unchanged. `
 to RPC methods.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import Any, cast
 
 from agent.protocol.lists.changes import CHANGES, ListedChange
 from agent.protocol.lists.daemons import DAEMONS
@@ -16,17 +14,14 @@ from agent.protocol.lists.failures import FAILURES
 from agent.protocol.ops.message import OPS_WITH_COMMAND
 from agent.text.exception_summary import without_message
 from agent.text.masking import Source, mask
+lazy from agent.protocol.api.audit import AuditPage, AuditRecord
+lazy from agent.protocol.api.engine_snapshot import RecentFailure
+lazy from agent.protocol.api.events import EventsResponse
+lazy from agent.protocol.api.node_page import NodePage
+lazy from agent.system.runtime.event import Event
 
-if TYPE_CHECKING:
-    from agent.protocol.api.audit import AuditPage, AuditRecord
-    from agent.protocol.api.engine_snapshot import RecentFailure
-    from agent.protocol.api.events import EventsResponse
-    from agent.protocol.api.node_page import NodePage
-    from agent.system.runtime.event import Event
-
-Redact = Callable[[Any], Mapping[str, object]]
+type Redact = Callable[[Any], Mapping[str, object]]
 """A function that returns the redacted form of an RPC method's response."""
-Item = TypeVar("Item")
 
 KINDS_WITH_QUOTE = ("unconfirmed.", "alert.", "check.", "host.problem")
 """Prefixes of the kinds of events whose reason or subject can quote a command line or a log."""
@@ -127,6 +122,6 @@ def redact_node_page(page: NodePage) -> NodePage:
     return page
 
 
-def _valid_rows(rows: list[Item]) -> list[Item]:
+def _valid_rows[Item](rows: list[Item]) -> list[Item]:
     """Returns only the rows that are dicts. A response forwarded from another node may be malformed."""
     return [row for row in rows if isinstance(row, dict)]

@@ -8,8 +8,6 @@ lift it. The node enforces its own restriction. It also publishes the restrictio
 filters, jobs and daemon placement skip the node.
 """
 
-from __future__ import annotations
-
 import logging
 from enum import Enum
 from typing import NamedTuple

@@ -4,8 +4,6 @@
 declared separately, in its `Verb`.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Mapping, Set
 from functools import partial

@@ -1,7 +1,5 @@
 """The result of a node's self-test, and its file in the node's folder."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec
@@ -22,5 +20,5 @@ def last_self_test(folder: Path) -> SelfTestResult | None:
     """Returns the result stored in a node's folder, or None if it is missing or unreadable."""
     try:
         return msgspec.json.decode((folder / SELF_TEST_FILE).read_bytes(), type=SelfTestResult)
-    except (OSError, ValueError, msgspec.MsgspecError):
+    except OSError, ValueError, msgspec.MsgspecError:
         return None

@@ -4,8 +4,6 @@
 countersigns the ticket for each host to which it forwards the request, so no other node can reuse it.
 """
 
-from __future__ import annotations
-
 from contextvars import ContextVar
 from typing import NamedTuple, cast
 
@@ -16,7 +14,7 @@ from agent.protocol.rights import OBSERVE, RIGHTS
 from discovery.errors import Refused
 from discovery.identity import Identity, id_text
 from discovery.member import Member
-from discovery.rpc import Declaration, Request, Response, to_wire
+from discovery.rpc import Declaration, to_wire
 from discovery.time_units import MINUTE_MS
 from discovery.wording import with_advice
 
@@ -81,7 +79,7 @@ requester = ContextVar("requester", default=_NOBODY)
 """Set by `Guard` for each request. An agent's own background work only observes other hosts."""
 
 
-def with_ticket(
+def with_ticket[Request, Response](
     identity: Identity, target: Member, method: Declaration[Request, Response], request: Request
 ) -> Request:
     """Adds the operator's ticket (the signed proof of their role) to a request that this node forwards to `target`.

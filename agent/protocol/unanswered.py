@@ -1,6 +1,5 @@
 """Tracks the nodes that are missing from a multi-node response, by cause: no response, another version, or refused."""
 
-# Annotations aren't postponed here: from Python 3.14, msgspec looks up an inherited key's type in the subclass's module.
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from typing import TypedDict
@@ -58,7 +57,7 @@ class Unanswered:
     def names(self) -> list[str]:
         return sorted({*self.silent, *self.old, *self.refused})
 
-    def without(self, names: Collection[str]) -> "Unanswered":
+    def without(self, names: Collection[str]) -> Unanswered:
         refused = {name: refusal for name, refusal in self.refused.items() if name not in names}
         return Unanswered(self.silent.difference(names), self.old.difference(names), refused)
 
@@ -74,7 +73,7 @@ class Unanswered:
         }
 
     @classmethod
-    def read(cls, *responses: Mapping[str, object]) -> "Unanswered":
+    def read(cls, *responses: Mapping[str, object]) -> Unanswered:
         """Decodes and merges the missing nodes of several responses, skipping invalid values. The inverse of `fields`."""
 
         def collect(key: str) -> list[object]:

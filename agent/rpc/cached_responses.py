@@ -1,7 +1,5 @@
 """Caches the list responses of healthy hosts, so that the alert sender polls only hosts that announced a change."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ Gossip delivers only membership events to every node. The other events are fetch
 is viewing the fleet's events.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import deque

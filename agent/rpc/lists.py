@@ -1,7 +1,5 @@
 """Serves all lists (daemons, disks and so on): this node's rows to other nodes, and all nodes' merged rows to clients."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -11,6 +9,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mappi
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import groupby
+from typing import Any
 
 import msgspec
 
@@ -44,8 +43,8 @@ from discovery.member import Member
 
 logger = logging.getLogger(__name__)
 
-Read = Callable[[Query], Awaitable[Report[msgspec.Struct | Mapping[str, object]]]]
-Gather = Callable[[Query], Awaitable[Listing]]
+type Read = Callable[[Query], Awaitable[Report[Any]]]
+type Gather = Callable[[Query], Awaitable[Listing]]
 NOTES_PER_NODE = 20
 BRIEF_TIMEOUT_MIN_S = 6.0
 """Minimum timeout for a brief (background) query. No user is waiting, and a slow host's problems must not be missed."""
@@ -286,7 +285,7 @@ class Lists:
             listing.missing.refused[context.name] = error
         return listing
 
-    async def _stream(self, spec: ListSpec, link: Link, query: Query) -> AsyncGenerator[ListResponse, None]:
+    async def _stream(self, spec: ListSpec, link: Link, query: Query) -> AsyncGenerator[ListResponse]:
         for frame in (await self._for_caller(spec, link, query)).parts(ROWS_PER_FRAME):
             yield frame
 

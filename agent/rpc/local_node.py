@@ -1,7 +1,5 @@
 """Reads the local node's engine snapshot, daemons and failures for RPC responses."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Validates a contact's URL as far as possible without loading Apprise. Messages never quote the URL."""
 
-from __future__ import annotations
-
 import os
 import re
 from urllib.parse import parse_qs, urlsplit

@@ -1,7 +1,5 @@
 """Keeps deleted secrets masked after a restart, because logs still contain them and a daemon may still print them."""
 
-from __future__ import annotations
-
 import os
 from functools import partial
 from pathlib import Path

@@ -7,8 +7,6 @@ key is wrapped for the node as the tool `age` does for ssh-ed25519 keys: X25519 
 The mesh key isn't involved, so rotating it has no effect, and a relaying node can't decrypt an envelope.
 """
 
-from __future__ import annotations
-
 import hashlib
 
 from cryptography.exceptions import InvalidTag

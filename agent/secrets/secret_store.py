@@ -1,7 +1,5 @@
 """Stores a node's secrets and contact URLs, each as an encrypted envelope in a file named after its digest."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable, Mapping, Set

@@ -4,8 +4,6 @@ Every member can read the spec, so it must not contain secrets: it names contact
 apart. Only URLs without a login are allowed in a spec.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
@@ -22,6 +20,7 @@ from agent.text.quantities import duration_ms
 from discovery.errors import LocalError
 from discovery.text import clean
 from discovery.time_units import WEEK_MS
+lazy from agent.views.registry import LocatorError, parse_locator
 
 SCHEMES = ("json", "xml", "form")
 """URL schemes that are allowed in a spec. The first one works without extra packages."""
@@ -212,8 +211,6 @@ def _check_receiver_url(url: str) -> None:
 
 
 def _check_when(when: str) -> None:
-    from agent.views.registry import LocatorError, parse_locator
-
     try:
         view = parse_locator(when).view
     except LocatorError as error:
@@ -232,8 +229,6 @@ def with_view(text: str) -> str:
 
 def check_mesh(alerts: list[AlertSpec], mesh: str) -> None:
     """Raises LocalError if an alert's condition selects nodes outside `mesh`."""
-    from agent.views.registry import parse_locator
-
     for alert in alerts:
         locator = parse_locator(with_view(alert.when or "fleet"))
         if locator.mesh not in (None, mesh) and locator.view != "meshes":

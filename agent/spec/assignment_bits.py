@@ -6,8 +6,6 @@ elsewhere. A node whose spec has different names can't decode the value, and use
 decoded assignment.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from hashlib import sha256
 

@@ -3,10 +3,7 @@
 A built-in alert is an ordinary rule. Each list declares its built-in alerts in its `Watch`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from types import MappingProxyType
 
 import msgspec
 
@@ -16,6 +13,7 @@ from agent.spec.alert_rules import AlertRule, is_url
 from agent.spec.spec_file import AlertSpec, FleetSpec
 from discovery.errors import LocalError
 from discovery.wording import some_names
+lazy from agent.spec.routing import with_routes
 
 MESH_DOWN = BuiltinAlert("mesh down", "meshes expired:yes", "5m")
 BUILTIN: Mapping[str, AlertRule] = {
@@ -31,7 +29,7 @@ JOB_ALERT = AlertRule(name="job paused, too few nodes reachable", when="jobs no_
 
 It has a delay because nodes that return together are detected one by one.
 """
-NO_CONTACTS: Mapping[str, int] = MappingProxyType({})
+NO_CONTACTS: Mapping[str, int] = frozendict()
 
 
 def active_rules(
@@ -73,7 +71,6 @@ def routed_rules(
         rules = [msgspec.structs.replace(rule, check_severities=severities) for rule in rules]
     if not spec.route:
         return rules
-    from agent.spec.routing import with_routes  # late: most meshes have no routes
 
     return with_routes(rules, spec, contacts)
 

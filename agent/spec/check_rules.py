@@ -1,11 +1,10 @@
 """Validates the `[[check]]` entries of a spec, and returns their settings with the defaults applied. Pure."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from collections.abc import Collection, Iterable
 from typing import NoReturn
+lazy import ssl
 
 from agent.protocol.ops.check_kinds import CHECK_KINDS, HTTP_KEYS
 from agent.protocol.ops.endpoint import (
@@ -226,11 +225,10 @@ def _check_ca(ca: str, *, verify: bool) -> None:
         return
     if "PRIVATE KEY" in ca:
         raise ValueError("this has a private key, which every host could read; keep only the certificate")
-    import ssl  # late: few checks have a `ca`
 
     try:
         ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=ca)
-    except (ssl.SSLError, TypeError, ValueError):
+    except ssl.SSLError, TypeError, ValueError:
         fix = 'paste the certificate from -----BEGIN CERTIFICATE----- on, or write ca = "/etc/ssl/own-ca.pem"'
         raise ValueError(f"neither a certificate nor an absolute path; {fix}") from None
 

@@ -1,7 +1,5 @@
 """Finds the checks of a valid spec that may not do what their author wants. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator
 
 from agent.protocol.ops.endpoint import is_loopback_host, parse_check_url

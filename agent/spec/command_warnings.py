@@ -1,7 +1,5 @@
 """Warns about daemons whose command only starts a container, which the agent then can't supervise. Pure."""
 
-from __future__ import annotations
-
 import re
 
 from agent.spec.spec_file import FleetSpec

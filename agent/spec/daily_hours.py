@@ -3,8 +3,6 @@
 The range is open whenever the zone's clocks show a time inside the range, also when daylight saving repeats an hour.
 """
 
-from __future__ import annotations
-
 import functools
 import logging
 import re
@@ -74,7 +72,7 @@ def _read_minute(text: str) -> int:
 def _minutes_since_start(hours: DailyHours, unix_minute: int) -> int:
     try:
         return (local_minute(unix_minute * MINUTE_MS, hours.timezone) - hours.start) % DAY_MINUTES
-    except (ValueError, OSError):
+    except ValueError, OSError:
         # A notification at the wrong hour is better than none.
         logger.debug("can't get the time in zone %s; its hours count as open", hours.timezone)
         return 0

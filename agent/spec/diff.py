@@ -1,10 +1,10 @@
 """Differences between two specs, and their effect on each node; `qd apply` shows them as text or as JSON."""
 
-from __future__ import annotations
+from __future__ import annotations  # noqa: TID251
 
 from collections import Counter
 from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
@@ -27,16 +27,14 @@ from agent.spec.spec_file import (
 )
 from agent.text.quantities import size_text
 from discovery.wording import counted, some_names
-
-if TYPE_CHECKING:
-    from agent.spec.patch_entries import Preview
+lazy from agent.spec.patch_entries import Preview
 
 TABLES = ("daemon", "chain", "artifact", "alert", "check", "patch", "host", "route", "silence")
 VALUE_CHARS = 80
 CONTEXT_CHARS = 20
 """Equal characters that are shown on each side of a change within a long value."""
 
-Entry = (
+type Entry = (
     DaemonSpec
     | ChainSpec
     | ArtifactSpec

@@ -1,7 +1,5 @@
 """Generates the JSON Schema of a spec file from the structs in `spec_file`, for completion and validation in editors."""
 
-from __future__ import annotations
-
 import ast
 import functools
 import inspect

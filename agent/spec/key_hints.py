@@ -1,7 +1,5 @@
 """Suggests what the author of a spec meant by an unknown key or table."""
 
-from __future__ import annotations
-
 import difflib
 from collections.abc import Collection, Mapping
 

@@ -3,8 +3,6 @@
 The parser accepts these, because a spec that is already stored must keep its meaning.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from itertools import pairwise, product
@@ -16,7 +14,7 @@ from agent.spec.spec_file import AlertSpec, ChainSpec, CheckSpec, FleetSpec, Pat
 from agent.views.filters.locator import NUMERIC_KINDS, Schema, Term
 from agent.views.registry import VIEWS, LocatorError, parse_locator
 
-Entry = AlertSpec | ChainSpec | CheckSpec | PatchSpec
+type Entry = AlertSpec | ChainSpec | CheckSpec | PatchSpec
 TIME_KEYS = {
     "alert": ("for_", "again"),
     "chain": ("keep_for",),

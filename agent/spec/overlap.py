@@ -1,7 +1,5 @@
 """Decides when a draining node may stop a daemon: normally once its replacement on another node is healthy. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from agent.protocol.lists.daemons import ListedDaemon

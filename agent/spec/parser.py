@@ -4,8 +4,6 @@ In a parsed spec, names are unique, selectors are valid, `after` has no cycle, a
 forms are normalised: `health.tcp` becomes HOST:PORT, and `resources.memory` a number of bytes.
 """
 
-from __future__ import annotations
-
 import math
 import re
 import signal
@@ -13,7 +11,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from graphlib import CycleError, TopologicalSorter
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import urlsplit
 
 import msgspec
@@ -44,6 +42,13 @@ from agent.text.quantities import parse_keep_bytes, parse_keep_ms, parse_size
 from agent.text.textfiles import parse_toml
 from discovery.errors import LocalError
 from discovery.member import addr_text
+lazy from agent.migrations.spec_selectors import pin_selectors
+lazy from agent.spec.check_rules import validate_check
+lazy from agent.spec.key_hints import key_hint, similar_word, table_hint
+lazy from agent.spec.patch_entries import validate_patch
+lazy from agent.spec.route_rules import validate_route
+lazy from agent.spec.silence_rules import validate_silence
+lazy from agent.spec.value_errors import error_key, error_text
 
 SPEC_MAX_BYTES = 256 * 1024
 ENTRIES_MAX = 1_000
@@ -76,7 +81,6 @@ ADOPTED_KEYS = frozenset({"name", "unit", "container", "on", "count", "all", "af
 _UNIT = re.compile(r"[A-Za-z0-9:_.\\@-]{1,247}\.service")
 _OTHER_UNIT = re.compile(r"\.(socket|timer|target|mount|automount|swap|path|slice|scope|device)$")
 _CONTAINER = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]{0,254}")
-_T = TypeVar("_T", bound=msgspec.Struct)
 
 
 def read_spec(text: str, *, already_applied: bool = False, has_old_selectors: bool = False) -> FleetSpec:
@@ -92,7 +96,6 @@ def read_spec(text: str, *, already_applied: bool = False, has_old_selectors: bo
         except LocalError:
             if not already_applied:
                 raise
-    from agent.migrations.spec_selectors import pin_selectors
 
     return _read_spec(pin_selectors(text), already_applied)
 
@@ -184,8 +187,6 @@ def _parse_tables(text: str) -> dict[str, Any]:
         is_table_list = isinstance(entries, list) and all(isinstance(entry, dict) for entry in entries)
         with _add_line_number(text, name, 1):
             if name not in TABLES:
-                from agent.spec.key_hints import table_hint  # late: only for errors
-
                 hint = table_hint(name, TABLES, is_table=is_table_list or isinstance(entries, dict))
                 raise LocalError(f"spec: unknown table `{excerpt(name)}`; {hint}")
             if not is_table_list:
@@ -197,15 +198,15 @@ def _parse_tables(text: str) -> dict[str, Any]:
     return tables
 
 
-def _parse_entries(
+def _parse_entries[T: msgspec.Struct](
     table: str,
-    struct: type[_T],
+    struct: type[T],
     tables: Mapping[str, Any],
     text: str,
-    check: Callable[[_T, str], None] | None = None,
-) -> list[_T]:
+    check: Callable[[T, str], None] | None = None,
+) -> list[T]:
     """Parses the entries of one table, and checks that their names are unique."""
-    entries: dict[str | int, _T] = {}
+    entries: dict[str | int, T] = {}
     is_named = "name" in struct.__struct_fields__
     for number, raw_entry in enumerate(tables.get(table, ()), 1):
         with _add_line_number(text, table, number):
@@ -236,7 +237,7 @@ def _lower_keys(entry: Mapping[str, Any], valid_keys: Collection[str], label: st
     return normalized
 
 
-def _convert(entry: dict[str, Any], struct: type[_T], label: str) -> _T:
+def _convert[T: msgspec.Struct](entry: dict[str, Any], struct: type[T], label: str) -> T:
     """Converts a TOML table to a struct, expanding short forms. `label` identifies the entry in error messages."""
     _check_keys(entry, struct, label, "")
     for key, inner in _NESTED_TABLES.get(struct, {}).items():
@@ -255,8 +256,6 @@ def _convert(entry: dict[str, Any], struct: type[_T], label: str) -> _T:
     try:
         return msgspec.convert(entry, struct)
     except msgspec.ValidationError as error:
-        from agent.spec.value_errors import error_key, error_text  # late: only for errors
-
         raise InvalidKey(f"{label}: {error_text(error, struct)}", error_key(error)) from error
 
 
@@ -273,8 +272,6 @@ def _check_keys(entry: Mapping[str, Any], struct: type[msgspec.Struct], label: s
     valid_keys = struct.__struct_encode_fields__
     for key in entry:
         if key not in valid_keys:
-            from agent.spec.key_hints import key_hint  # late: only for errors
-
             hint = key_hint(key, struct, prefix, TABLES)
             raise InvalidKey(f"{label}: unknown key `{prefix}{excerpt(key)}`; {hint}", prefix[:-1] or key)
 
@@ -414,14 +411,10 @@ def _check_chain(chain: ChainSpec, label: str) -> None:
 
 
 def _check_patch(entry: PatchSpec, label: str) -> None:
-    from agent.spec.patch_entries import validate_patch  # late: few specs have one
-
     validate_patch(entry, label)
 
 
 def _check_check_entry(check: CheckSpec, label: str) -> None:
-    from agent.spec.check_rules import validate_check  # late: most specs have no check
-
     validate_check(check, label)
 
 
@@ -434,14 +427,10 @@ def _check_host(entry: HostSpec, label: str) -> None:
 
 
 def _check_route(alerts: list[AlertSpec], route: RouteSpec, label: str) -> None:
-    from agent.spec.route_rules import validate_route  # late: few specs have one
-
     validate_route(route, label, alerts)
 
 
 def _check_silence(entry: SilenceSpec, label: str) -> None:
-    from agent.spec.silence_rules import validate_silence  # late: few specs have one
-
     validate_silence(entry, label)
 
 
@@ -491,7 +480,6 @@ def _check_signal(label: str, key: str, name: str) -> None:
     signal_names = [member.name for member in signal.Signals]
     if name in signal_names:
         return
-    from agent.spec.key_hints import similar_word  # late: only for errors
 
     similar = similar_word(name, signal_names)
     advice = f"did you mean {similar}?" if similar else "use a name such as SIGTERM."
@@ -506,8 +494,6 @@ def _check_dependencies(daemons: Iterable[DaemonSpec], text: str) -> None:
     for number, (name, dependencies) in enumerate(after.items(), 1):
         for other in dependencies:
             if other not in after:
-                from agent.spec.key_hints import similar_word  # late: only for errors
-
                 similar = similar_word(other, after.keys() - {name})
                 hint = f"did you mean {similar}?" if similar else "name another [[daemon]] of this spec"
                 message = f"daemon {name}: `after`: no daemon {other}; {hint}"

@@ -1,7 +1,5 @@
 """Validates the `[[patch]]` entries of a spec, and previews their windows for `qd apply`. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import msgspec

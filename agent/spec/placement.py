@@ -14,8 +14,6 @@ matter.
 A daemon that an operator stopped on a node keeps its slot there, even while that node is absent.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Collection, Iterable, Mapping
 from hashlib import sha256

@@ -1,7 +1,5 @@
 """Finds the entries of a spec that select a read-only host, which skips them. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from agent.spec.selector import SelectableNode, read_selector

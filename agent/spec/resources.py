@@ -4,8 +4,6 @@ Amounts are integers (millicores and bytes), so that all nodes compute equal sum
 is placed on a node, regardless of actual use, and doesn't limit the daemon.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from agent.spec.spec_file import Resources

@@ -4,8 +4,6 @@
 alerts --test` uses it to skip contacts that a real alert wouldn't reach now.
 """
 
-from __future__ import annotations
-
 import functools
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence

@@ -1,8 +1,7 @@
 """Validates the `[[route]]` entries of a spec."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterator, Sequence
+lazy from difflib import get_close_matches
 
 from agent.spec.alert_rules import MAX_FOR_MS, check_receiver, excerpt, is_url
 from agent.spec.builtin_alerts import BUILTIN, JOB_ALERT
@@ -79,7 +78,6 @@ def _check_alert_name(name: str, alerts: Sequence[AlertSpec]) -> None:
     known = [*BUILTIN, JOB_ALERT.name, *(alert.name for alert in alerts)]
     if name in known:
         return
-    from difflib import get_close_matches  # late: only for an error
 
     similar = get_close_matches(name, known, n=1)
     fix = f"did you mean {similar[0]!r}?" if similar else "use one from `qd alerts --rules`"

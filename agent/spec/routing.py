@@ -3,8 +3,6 @@
 The notifier and the preview of `qd apply` share this module. Agents load it only if the spec has routes.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Collection, Iterable, Sequence
 from fnmatch import fnmatchcase

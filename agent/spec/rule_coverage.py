@@ -1,9 +1,6 @@
 """Describes which hosts each alert rule applies to. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING
 
 from agent.spec.alert_rules import excerpt, with_view
 from agent.spec.spec_file import AlertSpec
@@ -11,9 +8,7 @@ from agent.views.filters.host_terms import NODE_VIEWS, host_filter
 from agent.views.filters.locator import Locator, LocatorError
 from agent.views.registry import VIEWS, parse_locator
 from discovery.wording import counted, some_names
-
-if TYPE_CHECKING:
-    from agent.protocol.api.lists import Row
+lazy from agent.protocol.api.lists import Row
 
 
 def coverage_lines(alerts: Iterable[AlertSpec], nodes: Sequence[Row]) -> Iterator[str]:

@@ -4,18 +4,14 @@ Daylight saving works as in Debian's cron: a skipped time of day is due right af
 due once. cronsim and the zones are loaded at first use, because most meshes have no schedule.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from datetime import datetime
-from typing import TYPE_CHECKING
+
+lazy from cronsim import CronSim, CronSimError
 
 from agent.spec.time_zones import load_zone
 from discovery.time_units import HOUR_MS
-
-if TYPE_CHECKING:
-    from cronsim import CronSim
 
 EXAMPLE = 'write minute, hour, day, month and weekday as in a crontab, such as "0 3 * * sun"'
 SHORT_FORMS = {
@@ -39,8 +35,6 @@ CLOCK_CHANGE_MS = 2 * HOUR_MS
 
 def check_schedule(schedule: str) -> None:
     """Raises ValueError if the text isn't a cron schedule, or if the schedule is never due."""
-    from cronsim import CronSimError
-
     if schedule.strip() == "@reboot":
         raise ValueError(f"@reboot is not a time; {EXAMPLE}")
     try:
@@ -119,7 +113,5 @@ def _due_times_ms(schedule: str, timezone: str, from_ms: int, *, reverse: bool =
 
 
 def _cron_iterator(schedule: str, start: datetime, *, reverse: bool = False) -> CronSim:
-    from cronsim import CronSim
-
     normalized = normalize_schedule(schedule)
     return CronSim(SHORT_FORMS.get(normalized, normalized), start, reverse)

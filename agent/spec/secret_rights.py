@@ -5,8 +5,6 @@ tokens, and the secrets of the daemons and checks that name it in `on`. Tags, ki
 because a host declares its own tags and kind, and chooses its name when it joins.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Protocol
 
@@ -17,7 +15,7 @@ from discovery.identity import id_text, node_id
 from discovery.wording import some_names
 
 NAMED_MAX = 20
-Entry = DaemonSpec | CheckSpec
+type Entry = DaemonSpec | CheckSpec
 
 
 class Host(SelectableNode, Protocol):

@@ -4,19 +4,26 @@ A console matches only if a condition asks for its kind or name, and a workstati
 id. So an empty selector matches all nodes except these.
 """
 
-from __future__ import annotations
+from __future__ import annotations  # noqa: TID251
 
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from typing import NamedTuple, Protocol
 
 import msgspec
 
 from discovery.errors import LocalError
 from discovery.identity import id_text
-
-if TYPE_CHECKING:
-    from agent.views.filters.locator import Predicate, Term
+lazy from agent.views.filters.locator import (
+    Field,
+    Locator,
+    LocatorError,
+    Predicate,
+    Term,
+    parse,
+    split_values,
+)
+lazy from agent.views.filters.row_filter import compile_filter
 
 ALL_HOSTS = "all"
 CONSOLE = "console"
@@ -71,10 +78,6 @@ def read_selector(text: str) -> Selector:
     """Parses a selector. Raises LocalError if the text is invalid."""
     if text.strip() in ("", ALL_HOSTS):
         return Selector()
-    # late: most agents never load agent.views
-    from agent.views.filters.locator import Field, Locator, LocatorError, parse, split_values
-    from agent.views.filters.row_filter import compile_filter
-
     name = Field("text", lambda row, now: row.node.name)
     schema = {"node": name, "name": name, "kind": Field("word", lambda row, now: row.node.kind)}
     try:
@@ -114,8 +117,6 @@ def require_selector(text: str) -> None:
 
 def _check_terms(text: str, terms: Sequence[Term]) -> None:
     """Raises LocalError unless all terms are conditions on a node's kind, name or tags."""
-    from agent.views.filters.locator import split_values
-
     if len(terms) > MAX_TERMS:
         raise LocalError(f"{len(terms)} conditions; {MAX_TERMS} at most")
     if all(term.kind == "word" for term in terms):

@@ -1,7 +1,5 @@
 """Validates the `[[silence]]` entries of a spec, and describes them for `qd apply`."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from agent.spec.alert_rules import excerpt

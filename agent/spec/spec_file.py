@@ -3,8 +3,6 @@
 `docs/reference.py` prints the docstrings of the tables and keys in the manual, so they are written for operators.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 import msgspec
@@ -15,15 +13,17 @@ from agent.protocol.ops.secret_args import SecretName
 from agent.text.quantities import parse_keep_bytes, parse_keep_ms
 from discovery.time_units import DAY_S, HOUR_S
 
-Seconds = Annotated[float, Meta(ge=0, le=7 * DAY_S)]
-Name = Annotated[str, Meta(pattern=r"^[a-z0-9][a-z0-9._-]{0,63}\Z")]
-Argument = Annotated[str, Meta(max_length=4096, pattern=r"^[^\x00]*\Z")]
-Text = Annotated[str, Meta(max_length=32_768, pattern=r"^[^\x00]*\Z")]
-Replicas = Annotated[int, Meta(ge=1, le=64)]
-Severity = Literal["critical", "warning"]
-Patterns = Annotated[list[Annotated[str, Meta(min_length=1, max_length=4096)]], Meta(max_length=256)]
-ContactOrUrl = Annotated[str, Meta(min_length=1, max_length=2048)]
-Names = Annotated[list[Annotated[str, Meta(min_length=1, max_length=64)]], Meta(min_length=1, max_length=64)]
+type Seconds = Annotated[float, Meta(ge=0, le=7 * DAY_S)]
+type Name = Annotated[str, Meta(pattern=r"^[a-z0-9][a-z0-9._-]{0,63}\Z")]
+type Argument = Annotated[str, Meta(max_length=4096, pattern=r"^[^\x00]*\Z")]
+type Text = Annotated[str, Meta(max_length=32_768, pattern=r"^[^\x00]*\Z")]
+type Replicas = Annotated[int, Meta(ge=1, le=64)]
+type Severity = Literal["critical", "warning"]
+type Patterns = Annotated[list[Annotated[str, Meta(min_length=1, max_length=4096)]], Meta(max_length=256)]
+type ContactOrUrl = Annotated[str, Meta(min_length=1, max_length=2048)]
+type Names = Annotated[
+    list[Annotated[str, Meta(min_length=1, max_length=64)]], Meta(min_length=1, max_length=64)
+]
 
 
 class HealthCheck(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -41,7 +41,7 @@ class HealthCheck(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     """Timeout for a check."""
 
 
-Hook = str | list[Argument]
+type Hook = str | list[Argument]
 """A signal name (`SIGUSR1`), or a command."""
 
 

@@ -1,7 +1,5 @@
 """Locates an error in a spec file: its entry, its key, and its line, which the TOML parser doesn't record. Pure."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Finds the spec entries that would start to apply to a node if its tags changed. Such a change needs an admin. Pure."""
 
-from __future__ import annotations
-
 from agent.spec.selector import SelectableNode, read_selector
 from agent.spec.spec_file import FleetSpec
 

@@ -1,7 +1,5 @@
 """Completes the names of systemd units, and identifies units that must not be started or stopped remotely. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 SUFFIX = ".service"

@@ -3,8 +3,6 @@
 A `Plan` has only the placements. This module adds which matching nodes are unavailable, and why.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 import msgspec

@@ -1,7 +1,5 @@
 """Rewords msgspec's validation errors for the author of a spec."""
 
-from __future__ import annotations
-
 import re
 
 import msgspec

@@ -3,8 +3,6 @@
 Each copy comes with its put, the signed op that uploaded it. A holder without an authorised put is skipped.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import Counter
@@ -28,7 +26,7 @@ logger = logging.getLogger(__name__)
 
 CALL_TIMEOUT_S = 10.0
 
-CheckPut = Callable[[SignerKey, Put], None]
+type CheckPut = Callable[[SignerKey, Put], None]
 """Takes (signer, put). Raises Refused unless the key may upload artifacts, or could when it signed the put."""
 
 

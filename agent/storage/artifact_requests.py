@@ -1,7 +1,5 @@
 """Serves client requests to upload an artifact, download it from any holder, and list the holders."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -45,7 +43,7 @@ from agent.storage.replica_actions import ReplicaActions
 from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError, Refused, Unreachable
 from discovery.links import Handler, Link
-from discovery.rpc import Empty, Method, Request, Response
+from discovery.rpc import Empty, Method
 from discovery.wording import some_names
 
 logger = logging.getLogger(__name__)
@@ -58,11 +56,11 @@ HOLDER_HEAD_START_S = 0.3
 MEMBERS_POLLED_MAX = 64
 """Maximum number of members that `qd chains` polls for downloads in progress."""
 
-AuthorizePut = Callable[[bytes, str, str | None], AuthorizedPut]
+type AuthorizePut = Callable[[bytes, str, str | None], AuthorizedPut]
 """Takes (message, signature, client address) and returns the authorised put, or raises Refused."""
 
 
-OnPut = Callable[[ArtifactEntry, AuthorizedPut], None]
+type OnPut = Callable[[ArtifactEntry, AuthorizedPut], None]
 """Called with the entry and its authorised put after a successful put."""
 
 
@@ -100,7 +98,7 @@ class ArtifactRequests:
 
     # --- put
 
-    async def artifact_put(self, link: Link, request: SignedMessage) -> AsyncGenerator[ArtifactPutItem, None]:
+    async def artifact_put(self, link: Link, request: SignedMessage) -> AsyncGenerator[ArtifactPutItem]:
         """Handles an artifact upload. Yields progress updates, and finally the result.
 
         The request contains only the signed op. This node then downloads the file from the client over the same
@@ -232,7 +230,9 @@ class ArtifactRequests:
             return await self.blob_server.blob_suspect(link, request)
         return await self._forward_call(request["hash"], BLOB_SUSPECT, request)
 
-    async def _forward_call(self, hash: str, method: Method[Request, Response], request: Request) -> Response:
+    async def _forward_call[Request, Response](
+        self, hash: str, method: Method[Request, Response], request: Request
+    ) -> Response:
         last_error: QuarterdeckError = Refused("unknown", "no node has this blob")
         for node in await self._responsive_first(self._holders_of_blob(hash)):
             try:
@@ -243,7 +243,7 @@ class ArtifactRequests:
                 last_error = error
         raise last_error
 
-    async def fetch(self, link: Link, request: BlobRequest) -> AsyncGenerator[bytes, None]:
+    async def fetch(self, link: Link, request: BlobRequest) -> AsyncGenerator[bytes]:
         """Streams a file's content to a client, from the local copy or else by relaying it from another node.
 
         A relayed download runs at the client's speed.

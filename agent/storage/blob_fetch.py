@@ -10,8 +10,6 @@ published blobs by their hash.
 A download needs the memory of one chunk and one window of the link, whatever its size.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -58,7 +56,7 @@ class BlobSource(Protocol):
     async def chunk_list(self, hash: str, size: int) -> bytes:
         """Returns the hashes of the blob's chunks, not yet verified."""
 
-    def read(self, hash: str, offset: int, length: int) -> AsyncGenerator[bytes, None]:
+    def read(self, hash: str, offset: int, length: int) -> AsyncGenerator[bytes]:
         """Yields a range of the blob in pieces of any size. The caller verifies them."""
 
     async def suspect(self, hash: str, index: int) -> None:
@@ -86,7 +84,7 @@ class LinkSource:
             hashes += part
         return bytes(hashes)
 
-    async def read(self, hash: str, offset: int, length: int) -> AsyncGenerator[bytes, None]:
+    async def read(self, hash: str, offset: int, length: int) -> AsyncGenerator[bytes]:
         link = await self.link()
         items = link.stream(self.methods.read, BlobRequest(hash=hash, offset=offset, length=length))
         async with contextlib.aclosing(items):
@@ -114,7 +112,7 @@ class LocalDiskRefusal(Refused):
     """Raised when the local disk can't store a chunk, so trying another source would not help."""
 
 
-OnBadChunk = Callable[[str, int], None]
+type OnBadChunk = Callable[[str, int], None]
 """Called with (source name, chunk index) when a source sends a damaged chunk."""
 
 

@@ -5,8 +5,6 @@ A hash is 64 hex digits and names a complete blob that belongs to a named artifa
 of one chunk and of its link's window.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections import Counter
@@ -80,7 +78,7 @@ class BlobServer:
         start = first * HASH_BYTES
         return {"size": self._store.size(hash), "list": hashes[start : start + LIST_PAGE_BYTES]}
 
-    async def blob(self, link: Link, request: BlobRequest) -> AsyncGenerator[bytes, None]:
+    async def blob(self, link: Link, request: BlobRequest) -> AsyncGenerator[bytes]:
         """Streams the requested byte range of a blob, in pieces of at most PIECE_BYTES."""
         hash = self._published_hash(request["hash"])
         offset = self._in_range("offset", request.get("offset", 0))

@@ -10,8 +10,6 @@ A blob without a name can't be used and is deleted. All methods block; code on a
 larger than a chunk.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import threading

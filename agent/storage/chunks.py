@@ -5,15 +5,13 @@ hashes, and the uploader signs the hash of that list. A downloader can therefore
 fetching content, and then check each chunk as it arrives.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Iterable
 
 from discovery.errors import RemoteError
 
-Bytes = bytes | bytearray | memoryview
+type Bytes = bytes | bytearray | memoryview
 CHUNK_BYTES = 2**20
 HASH_BYTES = 32
 

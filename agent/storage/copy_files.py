@@ -3,8 +3,6 @@
 A node's backup consists of named parts, such as the log of one daemon. Each part is a file.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import re

@@ -1,7 +1,5 @@
 """Context of the data service: this node, its mesh and its engine, shared by all modules of this package."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Awaitable, Callable, Mapping
@@ -13,7 +11,7 @@ from agent.storage.holder_score import HolderCandidate
 from agent.storage.holdings import Holdings, OwnHoldings
 from discovery.error_log import log_and_continue
 from discovery.links import Link
-from discovery.rpc import Method, Request, Response
+from discovery.rpc import Method
 
 logger = logging.getLogger(__name__)
 
@@ -48,7 +46,7 @@ class DataContext(msgspec.Struct, frozen=True, kw_only=True):
     """Adds an event to this node's event log: `emit(kind, **fields)`."""
     clock: Callable[[], float] = time.monotonic
 
-    async def call(
+    async def call[Request, Response](
         self, node: int, method: Method[Request, Response], request: Request, timeout_s: float
     ) -> Response:
         """Calls an RPC method on another node, and returns the response.

@@ -4,8 +4,6 @@ The node calls `DataService.start`, serves the RPC handlers from `methods()`, in
 push/pull exchange, and passes the engine's replica actions to `dispatch`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import Counter

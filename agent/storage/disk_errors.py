@@ -1,7 +1,5 @@
 """Measures free disk space, and converts disk errors to `Refused`."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

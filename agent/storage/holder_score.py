@@ -13,8 +13,6 @@ default). A node that already holds a copy and is avoided, a workstation, or has
 enough to move its copies, whatever its other values.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Collection, Iterable

@@ -22,13 +22,11 @@ return after a restart.
 Pure: plain values in, events out. Data from other nodes is typed and bounded; anything else raises RemoteError.
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 from collections import Counter, deque
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from typing import Annotated, Literal, TypeAlias
+from typing import Annotated, Literal
 
 import msgspec
 from msgspec import Meta
@@ -52,10 +50,10 @@ REJECTED_MAX = 4_096
 MISSING_EXPIRY_MS = DAY_MS
 """Time for which the holdings of a missing node are remembered, in case it returns."""
 
-Kind: TypeAlias = Literal["chain", "artifact"]
-Key: TypeAlias = tuple[Kind, str]
+type Kind = Literal["chain", "artifact"]
+type Key = tuple[Kind, str]
 """Identifies a chain or artifact as (kind, name)."""
-Version: TypeAlias = tuple[int, int]
+type Version = tuple[int, int]
 """Version of a node's holdings, as (incarnation, change counter)."""
 _UNKNOWN_VERSION: Version = (-1, -1)
 

@@ -5,14 +5,13 @@ the sender's list, and a receiver with a different version requests the changes.
 that it describes, whose identity the connection authenticates.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
 from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Collection, Mapping
 from dataclasses import dataclass
+from itertools import batched
 
 import msgspec
 
@@ -239,15 +238,13 @@ class HoldingsSync:
         self.counters["bad_told"] += 1
         raise RemoteError("a member sent two different lists of its copies")
 
-    async def _serve_holdings(
-        self, link: Link, request: HoldingsRequest
-    ) -> AsyncGenerator[list[object], None]:
+    async def _serve_holdings(self, link: Link, request: HoldingsRequest) -> AsyncGenerator[list[object]]:
         """Yields this node's list of replicas, or only its changes since the requested version."""
         node = _calling_member(link)
         announcement = self.context.own_holdings.announcement(request.get("since"))
         yield [list(announcement.version), announcement.digest, announcement.since]
-        for start in range(0, len(announcement.changes), CHANGES_PER_FRAME):
-            yield msgspec.to_builtins(announcement.changes[start : start + CHANGES_PER_FRAME])
+        for batch in batched(announcement.changes, CHANGES_PER_FRAME):
+            yield msgspec.to_builtins(list(batch))
         self._announced[node] = announcement.version
 
 

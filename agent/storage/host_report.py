@@ -4,8 +4,6 @@ A report is sent every minute, and sooner after a new problem: nearly full memor
 kernel error. While nothing happens on the host and its load is steady, the last report is only renewed every five minutes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

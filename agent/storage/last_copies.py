@@ -3,8 +3,6 @@
 Only changes are sent.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import shutil
@@ -12,6 +10,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
+from itertools import batched
 from pathlib import Path
 from typing import NamedTuple
 
@@ -45,7 +44,7 @@ FIND_TIMEOUT_S = 2.0
 FIND_BATCH_SIZE = 8
 FIND_NODES_MAX = 32
 
-Excerpt = Callable[[str, bytes], bytes | None]
+type Excerpt = Callable[[str, bytes], bytes | None]
 """Takes the name and content of a part. Returns what a member may read of it without an operator's ticket, or None."""
 
 
@@ -140,8 +139,7 @@ class LastCopies:
         members = [live[other] for other in likely]
         local_copy = self.find_local(node, part)
         copies = [] if local_copy is None else [local_copy]
-        for start in range(0, len(members), FIND_BATCH_SIZE):
-            batch = members[start : start + FIND_BATCH_SIZE]
+        for batch in batched(members, FIND_BATCH_SIZE):
             responses = await asyncio.gather(*(self._request_copy(member, node, part) for member in batch))
             copies += [copy for copy in responses if copy is not None]
             if copies:

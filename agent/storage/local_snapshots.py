@@ -1,7 +1,5 @@
 """Assigns versions to the snapshot files that this host's daemons save."""
 
-from __future__ import annotations
-
 import logging
 import os
 import time

@@ -4,11 +4,8 @@ New lines are sent a second after they are written, and then at most every 5 s. 
 rate limit, only its newest lines are sent.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING
 
 from agent.programs.supervisor.log_line import LogLine, log_line
 from agent.storage.copy_files import PART_BYTES
@@ -17,9 +14,7 @@ from agent.system.runtime.tasks import PEER_ERRORS, Tasks
 from discovery.bounded_dict import BoundedDict
 from discovery.member import Member
 from discovery.token_bucket import TokenBucket
-
-if TYPE_CHECKING:
-    from agent.programs.supervisor.daemon_log import DaemonLog
+lazy from agent.programs.supervisor.daemon_log import DaemonLog
 
 FIRST_AFTER_S = 1.0
 INTERVAL_S = 5.0

@@ -1,7 +1,5 @@
 """Derives the inputs of replica placement from members' gossip records, load and round-trip times."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 
@@ -16,7 +14,7 @@ ZONE_TAG = "zone"
 CONSOLE = "console"
 """Node kind that takes no replicas, because it ends when its window is closed."""
 
-LacksSecrets = Callable[[int], bool]
+type LacksSecrets = Callable[[int], bool]
 """Returns True if the node with this id was admitted without the right `secrets`."""
 
 _DRAINING_STATES = frozenset(state.value for state in DRAINING)

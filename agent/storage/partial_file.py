@@ -4,8 +4,6 @@ The progress is not stored. A resumed file is read and checked against the chunk
 the download did, and needs no record that may be wrong after a power cut.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import logging
@@ -145,7 +143,7 @@ class PartialFile:
                 try:
                     data = os.pread(self._seed_handle, chunk_length(self.size, index), index * CHUNK_BYTES)
                     self._add_chunk(data)
-                except (OSError, BadChunk):
+                except OSError, BadChunk:
                     return
 
     def finish(self) -> None:

@@ -1,7 +1,5 @@
 """Authorises artifact uploads (puts) by the same rules as other signed ops."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

@@ -3,8 +3,6 @@
 The signed bytes are stored with every copy, so each holder can prove who put the artifact.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from agent.protocol.ops import op_args

@@ -13,8 +13,6 @@ When an item has exactly its replica count, rebalancing first adds a copy on a b
 would be refused or leave too few copies. The reconciler then evicts the surplus copy.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import Counter

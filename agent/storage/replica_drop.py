@@ -9,8 +9,6 @@ a surplus copy. A drop for a drain or an operator is retried (`due_drops`). The 
 for an operator's drop, and only once.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import Counter

@@ -4,8 +4,6 @@ A damaged blob is quarantined and reported at once. A node that still has to hol
 holder.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time
@@ -26,7 +24,7 @@ ROUND_PAUSE_S = HOUR_S
 """Pause between two rounds."""
 SUSPECTS_MAX = 64
 
-OnDamage = Callable[[ArtifactEntry, int | None], None]
+type OnDamage = Callable[[ArtifactEntry, int | None], None]
 """Called with (entry, chunk index) for a damaged artifact. The index is None if the chunk list is damaged."""
 
 

@@ -1,7 +1,5 @@
 """Replicates daemon snapshots. A node offers each new snapshot to two other nodes, which fetch it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -339,7 +337,7 @@ class SnapshotCopies:
                     await write_in_order(self.files.write, name, newest, data)
         return {"newest": newest.encode()}
 
-    async def _serve_snapshot(self, link: Link, request: SnapshotRequest) -> AsyncGenerator[object, None]:
+    async def _serve_snapshot(self, link: Link, request: SnapshotRequest) -> AsyncGenerator[object]:
         """Yields the version of the newest snapshot here, then its data."""
         name = _daemon_of(request)
         if not self._may_read(link.login.node or 0, name):

@@ -3,8 +3,6 @@
 Each file is encrypted with a key that is derived from the node's own, so that no backup or search of the folder shows
 its content."""
 
-from __future__ import annotations
-
 import logging
 import os
 import struct
@@ -71,7 +69,7 @@ class SnapshotFiles:
 
         try:
             data = self._cipher.decrypt(body[:_NONCE_BYTES], body[_NONCE_BYTES:], header + daemon.encode())
-        except (InvalidTag, ValueError):
+        except InvalidTag, ValueError:
             logger.debug("daemon %s: deleting a damaged snapshot copy", daemon)
             (self._folder / daemon).unlink(missing_ok=True)
             return None

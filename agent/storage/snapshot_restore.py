@@ -4,8 +4,6 @@ The node waits while the daemon is still running elsewhere. If another node star
 unreachable, the local instance is stopped. If the daemon is still assigned here, it restarts from the newer snapshot.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -3,8 +3,6 @@
 Versions use counters instead of timestamps, because the clocks of two hosts may differ by hours.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 import msgspec

@@ -1,7 +1,5 @@
 """The client side of an artifact upload: serves a local file, which the receiving node downloads like a blob."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import AsyncGenerator, Callable, Mapping
@@ -90,7 +88,7 @@ class UploadSource:
         start = _in_range("from", request.get("from", 0)) * HASH_BYTES
         return {"size": self.size, "list": self._hasher.list[start : start + LIST_PAGE_BYTES]}
 
-    async def _offer(self, link: Link, request: BlobRequest) -> AsyncGenerator[bytes, None]:
+    async def _offer(self, link: Link, request: BlobRequest) -> AsyncGenerator[bytes]:
         self._check_hash(request["hash"])
         offset = _in_range("offset", request.get("offset", 0))
         length = _in_range("length", request.get("length", 0))

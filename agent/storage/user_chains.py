@@ -12,8 +12,6 @@ records. If it recreates a chain that no live node stores, it can't fetch them. 
 because an offline node may still return with the earlier records.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib
@@ -70,7 +68,7 @@ ANY_AGE_MS = 2**53
 STATE_KEY = "user chains"
 """Key under which the store saves `_StoredState`."""
 
-IdentifySigner = Callable[[SignerKey, Op, Position], str]
+type IdentifySigner = Callable[[SignerKey, Op, Position], str]
 """Takes (signer, op, record position) and returns the operator's name.
 
 Raises Refused unless the key may append now, or could when the record was written.

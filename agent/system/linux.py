@@ -1,7 +1,5 @@
 """Detects Linux, which agents require. The CLI and an attached console also run on other systems."""
 
-from __future__ import annotations
-
 import sys
 import time
 

@@ -1,7 +1,5 @@
 """Finds the line in a program's log that best explains why the program failed. Pure."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

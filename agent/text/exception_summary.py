@@ -1,7 +1,5 @@
 """Formats and redacts one-line exception summaries of the form `Type: message (at module:line)`. Pure."""
 
-from __future__ import annotations
-
 import re
 
 _TYPE = re.compile(r"(\w+): ")

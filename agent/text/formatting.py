@@ -1,15 +1,13 @@
 """Formats times, durations, sizes and percentages for display. Unknown values are shown as `–`."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from datetime import datetime
-from typing import Any, Literal, TypeVar, overload
+from typing import Any, Literal, overload
 
 from discovery.time_units import DAY_S, HOUR_MS, HOUR_S, MINUTE_S
 
-Unit = Literal["load", "share", "celsius", "bytes_s"]
+type Unit = Literal["load", "share", "celsius", "bytes_s"]
 
 UNKNOWN = "–"
 HALF_DAY_MS = 12 * HOUR_MS
@@ -37,11 +35,8 @@ def list_of(value: object) -> list[Any]:
     return list(value) if isinstance(value, tuple) else []
 
 
-_Map = TypeVar("_Map", bound=Mapping[str, object])
-
-
 @overload
-def mappings(value: Sequence[_Map] | None) -> list[_Map]: ...
+def mappings[Map: Mapping[str, object]](value: Sequence[Map] | None) -> list[Map]: ...
 @overload
 def mappings(value: object) -> list[Mapping[str, Any]]: ...
 def mappings(value: object) -> list[Any]:
@@ -142,7 +137,7 @@ def _local_time(at_ms: float | None, pattern: str) -> str:
         return UNKNOWN
     try:
         return datetime.fromtimestamp(at_ms / 1000).strftime(pattern)
-    except (OverflowError, OSError, ValueError):
+    except OverflowError, OSError, ValueError:
         return UNKNOWN
 
 
@@ -162,7 +157,7 @@ def zoned_date(at_ms: float | None) -> str:
         return UNKNOWN
     try:
         return datetime.fromtimestamp(at_ms / 1000).astimezone().isoformat(" ", "seconds")
-    except (OverflowError, OSError, ValueError):
+    except OverflowError, OSError, ValueError:
         return UNKNOWN
 
 

@@ -1,7 +1,5 @@
 """Parses the JSON that programs on the host print, into values that can be sent and stored. Pure."""
 
-from __future__ import annotations
-
 import json
 import math
 import re

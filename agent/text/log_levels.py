@@ -1,7 +1,5 @@
 """Detects the severity level of a log line, and its timestamp."""
 
-from __future__ import annotations
-
 import re
 
 from agent.text.textfiles import strip_colours

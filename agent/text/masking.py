@@ -5,8 +5,6 @@ known secrets are global, as `logging` is, because every log line of the process
 because the log handlers call it.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import json
@@ -18,6 +16,7 @@ from urllib.parse import quote, quote_plus, unquote
 
 from agent.text import HIDDEN, SECRET_MIN_CHARS
 from discovery.text import clean
+lazy from agent.text.passwords import without_passwords, without_url_keys
 
 Masked = NewType("Masked", str)
 """Text that `mask` has returned. Fields that hold a program's output have this type, so mypy rejects raw text."""
@@ -233,14 +232,10 @@ def mask(
         text = _URL.sub(_shorten_url, text)
         text = _INVITATION.sub(f"qd1_{HIDDEN}", text)
         text = _AUTHORIZATION.sub(rf"\1 {HIDDEN}", text)
-    # The patterns are imported late: an idle agent, and one with only ordinary URLs, saves their memory.
+    # These conditions spare an idle agent the memory of the patterns, which are imported lazily.
     if source.hides_url_keys and _MAY_HOLD_KEY.search(text):
-        from agent.text.passwords import without_url_keys
-
         text = without_url_keys(text)
     if source.hides_passwords:
-        from agent.text.passwords import without_passwords
-
         text = without_passwords(text[:QUOTE_MAX_CHARS])
     return Masked(text[:max_chars])
 

@@ -3,8 +3,6 @@
 The agent calls this module only through `agent.text.masking`. The client calls it for incident files and `qd import`.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Callable, Iterable, Iterator, Mapping

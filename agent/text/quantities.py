@@ -1,7 +1,5 @@
 """Sizes and durations in the form that people type, such as `64M` and `7d`: parsed and formatted. Pure."""
 
-from __future__ import annotations
-
 import re
 from decimal import Decimal
 

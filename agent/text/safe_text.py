@@ -1,7 +1,5 @@
 """Fits text into terminal cells. Widths are measured in cells, not characters. Pure."""
 
-from __future__ import annotations
-
 import unicodedata
 from functools import lru_cache
 

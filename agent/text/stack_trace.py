@@ -1,7 +1,5 @@
 """Formats exceptions for the log, with masked messages and without source lines or variables."""
 
-from __future__ import annotations
-
 import traceback
 
 from agent.text.masking import mask_message

@@ -1,7 +1,5 @@
 """Adds `--mesh` to the commands that a message suggests. Pure."""
 
-from __future__ import annotations
-
 import re
 
 _MESH_COMMAND = re.compile(

@@ -1,7 +1,5 @@
 """Decodes and parses the text files that users edit."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from pathlib import Path

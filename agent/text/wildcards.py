@@ -1,7 +1,5 @@
 """Matches names against patterns in which `*` stands for any text. Pure."""
 
-from __future__ import annotations
-
 
 def matches_pattern(pattern: str, name: str) -> bool:
     """Returns True if the pattern matches the whole name. Never backtracks, so no pattern is slow."""

@@ -1,13 +1,11 @@
 """Lists all views by name, and parses the locators that name them."""
 
-from __future__ import annotations
-
 import functools
 import importlib
 import re
 from collections.abc import Container, Iterable, Iterator, Mapping
 from dataclasses import replace
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from agent.protocol.lists import LISTS
 from agent.views.filters import row_filter
@@ -16,8 +14,6 @@ from agent.views.filters.row_filter import check_columns
 from agent.views.tables.list_view import list_view
 from agent.views.tables.tabs import TABS
 from agent.views.tables.view_spec import AnyView, PolledView, ViewSpec
-
-V = TypeVar("V", bound=AnyView)
 
 _DEFINITIONS = {
     "fleet": "fleet.fleet_columns:FLEET_VIEW",
@@ -61,7 +57,7 @@ def _load_view(name: str) -> AnyView:
     return view
 
 
-class _LazyViews(Mapping[str, V]):
+class _LazyViews[V: AnyView](Mapping[str, V]):
     """Maps names to views, and imports each view at its first use: agents and most commands need only a few."""
 
     def __init__(self, names: Iterable[str]) -> None:

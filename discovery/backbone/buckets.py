@@ -1,7 +1,5 @@
 """Data types of the backbone on NATS: server addresses, buckets and stored values. Needs no NATS library."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from urllib.parse import unquote, urlsplit
 

@@ -6,8 +6,6 @@ It runs a second gossip pool on the mesh's port, with its own encryption key and
 mesh is still alive. It sends to selected members, because most nodes get that confirmation over SSH.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -7,8 +7,6 @@ This module sends JetStream's JSON requests itself, so it works with any nats-py
 later.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import datetime
@@ -16,6 +14,7 @@ import logging
 import ssl
 import time
 from collections.abc import Callable, Mapping
+from itertools import batched
 from typing import Any
 
 import msgspec
@@ -311,10 +310,8 @@ class Connection:
         all_keys = (subject.removeprefix(bucket.subject("")) for subject in response.state.subjects or ())
         keys = [key for key in all_keys if is_wanted(key)][:MAX_KEYS]
         values: list[StoredValue | None] = []
-        for start in range(0, len(keys), PARALLEL_READS):
-            values += await asyncio.gather(
-                *(self.get(bucket, key) for key in keys[start : start + PARALLEL_READS])
-            )
+        for batch in batched(keys, PARALLEL_READS):
+            values += await asyncio.gather(*(self.get(bucket, key) for key in batch))
         return [stored for stored in values if stored is not None]
 
     async def ensure_bucket(self, bucket: Bucket) -> None:
@@ -418,7 +415,7 @@ class Connection:
     def _as_unavailable(self) -> Any:
         try:
             yield
-        except (NoRespondersError, NatsUnavailable):
+        except NoRespondersError, NatsUnavailable:
             raise
         except Exception as error:  # any failure inside the library only means that the server is unavailable
             if self._client.is_closed:

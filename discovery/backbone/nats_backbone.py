@@ -24,8 +24,6 @@ they must for expiry anyway. A value with a future timestamp is skipped, because
 summaries are only published on the subject. Nothing is queued for later.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hmac
@@ -36,7 +34,7 @@ import re
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import msgspec
 from cryptography.exceptions import InvalidTag
@@ -60,9 +58,7 @@ from discovery.identity import MESH_NAME, check_mesh
 from discovery.member import U64
 from discovery.summary import SignedSummary, pack_summary, unpack_summary
 from discovery.wording import install_advice
-
-if TYPE_CHECKING:
-    from discovery.backbone.jetstream import Connection
+lazy from discovery.backbone.jetstream import Connection
 
 logger = logging.getLogger(__name__)
 

@@ -3,8 +3,6 @@
 An NKey is an ed25519 key in base32, with a type prefix and a checksum.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import re

@@ -26,8 +26,6 @@ that is a summary of its own mesh under its own key: `home_order` gives the orde
 Its later summaries are new to every node.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 from math import ceil, inf
@@ -119,7 +117,7 @@ class Directory(RemoteRows):
         try:
             # The signature is expensive to verify, so that happens only if the summary would change something.
             summary = open_summary(signed, accept_any_signature)
-        except (RemoteError, RecursionError):
+        except RemoteError, RecursionError:
             return self._reject("bad_summary")
         if not all(is_ip(host) for host, _ in summary.addrs):
             return self._reject("bad_addr")

@@ -1,7 +1,5 @@
 """Events that `Directory.drain` returns."""
 
-from __future__ import annotations
-
 import msgspec
 
 from discovery.member import Addr
@@ -84,7 +82,7 @@ class RowsChanged(msgspec.Struct, frozen=True):
     gone: tuple[int, ...]
 
 
-Event = (
+type Event = (
     MeshSeen
     | PublisherChanged
     | Expired

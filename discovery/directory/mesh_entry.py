@@ -1,14 +1,12 @@
 """Data of one mesh in the directory, and the rules that compare two of its summaries."""
 
-from __future__ import annotations
-
 import msgspec
 
 from discovery.directory.node_entry import RemoteNode
 from discovery.member import Addr
 from discovery.summary import SignedSummary, Summary
 
-Rank = tuple[int, int, int, bytes]
+type Rank = tuple[int, int, int, bytes]
 _LOAD_CHANGE_PERMILLE = 50
 
 

@@ -4,8 +4,6 @@ Only the node's record is signed by the node. The other fields are its publisher
 misreport its own mesh but no other. Entries carry ages instead of timestamps, so clocks needn't agree.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from ipaddress import ip_address
@@ -30,8 +28,8 @@ ENTRIES_MAX_BYTES = 1_000_000
 NAMES_MAX = 8
 AGE_MAX_MS = 2**48
 
-Age = Annotated[int, Meta(ge=0, le=AGE_MAX_MS)]
-Name = Annotated[str, Meta(max_length=128)]
+type Age = Annotated[int, Meta(ge=0, le=AGE_MAX_MS)]
+type Name = Annotated[str, Meta(max_length=128)]
 
 
 class NodeEntry(msgspec.Struct, frozen=True, array_like=True):

@@ -1,7 +1,5 @@
 """Verifies and stores the node lists that the publishers of other meshes send. No I/O."""
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 from collections.abc import Callable, Iterable
@@ -25,7 +23,7 @@ from discovery.member import RECORD_CONTEXT, Record, SignedRecord, open_record, 
 
 logger = logging.getLogger(__name__)
 
-Verify = Callable[[bytes, bytes, bytes], bool]
+type Verify = Callable[[bytes, bytes, bytes], bool]
 
 
 class RemoteRows:
@@ -59,7 +57,7 @@ class RemoteRows:
         record: Record | None = None
         try:
             record = open_record(signed, accept_any_signature)
-        except (RemoteError, RecursionError):
+        except RemoteError, RecursionError:
             logger.debug("a node record in a directory feed is malformed")
         if record is not None:
             for mesh in self._owners.get(record.id, ()):

@@ -1,7 +1,5 @@
 """Debug lines for RPC calls. Parameters, results and error messages are never logged, because they may hold secrets."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """Dialling: a TCP connection, an SSH handshake with a pinned host key, a login, and a channel."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import copy
@@ -47,7 +45,7 @@ TOUCH_TIMEOUT_S = 120.0
 """Time allowed for the user to touch a hardware key or enter its PIN. Other timeouts are paused meanwhile."""
 TOUCH_NOTICE_AFTER_S = 0.7
 """Time after which a pending signature means that the key waits for the user."""
-OnTouchNeeded = Callable[[str], None]
+type OnTouchNeeded = Callable[[str], None]
 """Called with the name of the key that waits for the user: its comment, else its fingerprint."""
 
 _BANNER = re.compile(r"([a-z_]{1,32}): ([^\r\n]{1,300})")
@@ -258,7 +256,7 @@ def _options(
 
     try:
         return make()
-    except (ValueError, OSError):
+    except ValueError, OSError:
         # asyncssh needs the local user's name although another is given; a container may lack it.
         os.environ.setdefault("LOGNAME", "nobody")
         return make()

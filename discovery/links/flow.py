@@ -1,7 +1,5 @@
 """Flow control of streams and tunnels: how far the sender may run ahead of the consumer, counted at both ends."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

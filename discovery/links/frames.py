@@ -4,8 +4,6 @@ The side that starts a call or a stream chooses its id. The kind shows which sid
 from 1 without a conflict.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from enum import IntEnum
 from typing import Annotated

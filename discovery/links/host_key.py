@@ -1,7 +1,5 @@
 """Reads the host key of any SSH server, such as a host's own sshd."""
 
-from __future__ import annotations
-
 import asyncio
 import getpass
 import logging
@@ -31,7 +29,7 @@ async def host_key_at(addr: Addr, timeout_s: float) -> str:
     """
     try:
         getpass.getuser()
-    except (KeyError, OSError):
+    except KeyError, OSError:
         os.environ["LOGNAME"] = "nobody"  # asyncssh needs the user's name, which a container may lack
     options: dict[str, Any] = {"config": None, "server_host_key_algs": PREFERRED}
     try:

@@ -7,13 +7,11 @@ A proof has one MAC for each of the sender's mesh keys, because the two nodes ma
 rotation. Each MAC covers the SSH session id and the sender's side, so it can't be replayed, forwarded or reflected.
 """
 
-from __future__ import annotations
-
 import hmac
 from collections.abc import Sequence
 from typing import Literal
 
-Side = Literal["client", "server"]
+type Side = Literal["client", "server"]
 
 MEMBER_USERNAME = "member"
 BANNER_PREFIX = "mesh-key-proof: "

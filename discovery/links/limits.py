@@ -1,7 +1,5 @@
 """Resource limits of links and listeners, the peer's login identity, and handshake rate limiting."""
 
-from __future__ import annotations
-
 import ipaddress
 from typing import Literal
 
@@ -10,8 +8,8 @@ import msgspec
 from discovery.bounded_dict import BoundedDict
 from discovery.token_bucket import TokenBucket
 
-Role = Literal["append", "observe", "operate", "admin"]
-LoginKind = Literal["member", "home", "op", "mesh", "backbone", "join", "knock", "node"]
+type Role = Literal["append", "observe", "operate", "admin"]
+type LoginKind = Literal["member", "home", "op", "mesh", "backbone", "join", "knock", "node"]
 
 
 class Login(msgspec.Struct, frozen=True):

@@ -6,8 +6,6 @@ only its own stream and costs little memory. A side that doesn't read at all is 
 Tunnels have a module of their own.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import logging
@@ -35,11 +33,11 @@ from discovery.links.frames import (
 from discovery.links.limits import Limits, Login
 from discovery.links.tunnel import GRANT_MAX_BYTES, Tunnel
 from discovery.member import Addr, addr_text
-from discovery.rpc import Method, Request, Response, StreamMethod, TunnelHandler, TunnelMethod, to_wire
+from discovery.rpc import Method, StreamMethod, TunnelHandler, TunnelMethod, to_wire
 
-_CallOrStreamHandler = Callable[["Link", object], Awaitable[object] | AsyncIterator[object]]
+type _CallOrStreamHandler = Callable[["Link", object], Awaitable[object] | AsyncIterator[object]]
 
-Handler = _CallOrStreamHandler | TunnelHandler["Link", Tunnel]
+type Handler = _CallOrStreamHandler | TunnelHandler["Link", Tunnel]
 """`async def (link, params) -> result`, an async generator `(link, params)` of a stream's items, or a TunnelHandler.
 
 Params and results are plain values: dict, list, str, bytes, int, float, bool, None.
@@ -165,7 +163,7 @@ class Link:
 
     # --- calls to the peer
 
-    async def call(
+    async def call[Request, Response](
         self, method: Method[Request, Response], request: Request, timeout_s: float = 10.0
     ) -> Response:
         """Calls a method on the peer, and returns its response.
@@ -197,9 +195,9 @@ class Link:
             self._pending_calls.pop(call_id, None)
         return method.decode_response(result)
 
-    async def stream(
+    async def stream[Request, Response](
         self, method: StreamMethod[Request, Response], request: Request
-    ) -> AsyncGenerator[Response, None]:
+    ) -> AsyncGenerator[Response]:
         """Calls a streaming method on the peer, and yields its items. The request is sent when iteration begins.
 
         Closing the iterator (`contextlib.aclosing`, or dropping it) closes the generator on the peer.
@@ -226,7 +224,7 @@ class Link:
             if self._inbound.pop(call_id, None) and not inbound.ended:
                 self._write(encode(Kind.CANCEL, call_id))
 
-    async def tunnel(
+    async def tunnel[Request, Response](
         self,
         method: TunnelMethod[Request, Response],
         request: Request,

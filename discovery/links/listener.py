@@ -13,8 +13,6 @@ Also counted: `accepted`, `links`, `sessions`, `accept_error`, `refused_request`
 `unknown_method`, `calls_full`, `handler_error`; and for disconnected links `frame_too_large`, `bad_frame`, `overrun`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import socket
@@ -56,14 +54,14 @@ from discovery.links.stock_ssh import (
 from discovery.links.tcp_options import set_tcp_options
 from discovery.member import Addr
 
-Authorise = Callable[[str, str, Addr], Login | None]
+type Authorise = Callable[[str, str, Addr], Login | None]
 """Decides about a login: `(key_line, username, peer address) -> Login`, or None if it is refused.
 
 `key_line` is a key or a certificate in OpenSSH form; of a certificate only the CA's signature is verified already.
 Raises Refused for a known key that may not log in now; only a client that proves to have the key gets the reason.
 """
 
-OnRefused = Callable[[str, Addr, str | None], None]
+type OnRefused = Callable[[str, Addr, str | None], None]
 """Called with `(code, peer address, fingerprint of the last key offered)` for a connection that did not become a link."""
 
 BACKLOG = 256
@@ -305,7 +303,7 @@ class Listener:
                 self.counters["handler_error"] += 1
 
 
-_Verdict = tuple[asyncssh.SSHKey, Login | Refused]
+type _Verdict = tuple[asyncssh.SSHKey, Login | Refused]
 """The key of an offer, and the decision about it."""
 
 
@@ -453,7 +451,7 @@ class _LoginConnection(asyncssh.SSHServerConnection):
                 login: Login | Refused | None = self.listener.authorise(line, username, self.addr)
             except Refused as error:
                 login = error
-        except (ValueError, UnicodeDecodeError, asyncssh.KeyImportError):
+        except ValueError, UnicodeDecodeError, asyncssh.KeyImportError:
             logger.debug("a client at %s offered an unreadable key", self.addr[0])
             return None
         except Exception as error:

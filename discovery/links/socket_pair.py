@@ -3,8 +3,6 @@
 Both got the socket from a trusted process, so the link needs no login and no encryption.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections import Counter

@@ -1,7 +1,5 @@
 """Settings of asyncssh: algorithms, keys, and the channel that carries a link. Nothing is read from `~/.ssh`."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib
@@ -59,8 +57,8 @@ STOCK_CHANNEL: dict[str, Any] = {"encoding": None, "window": 2**20, "max_pktsize
 
 RSA_ALGORITHM = b"rsa-sha2-512"
 
-Key = asyncssh.SSHKey | asyncssh.SSHKeyPair
-_AnyChannel = asyncssh.SSHClientChannel[bytes] | asyncssh.SSHServerChannel[bytes]
+type Key = asyncssh.SSHKey | asyncssh.SSHKeyPair
+type _AnyChannel = asyncssh.SSHClientChannel[bytes] | asyncssh.SSHServerChannel[bytes]
 
 asyncssh.set_log_level(logging.CRITICAL)
 logging.getLogger("asyncssh").propagate = False

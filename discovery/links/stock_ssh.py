@@ -4,8 +4,6 @@ Their command and terminal go to one callback, which decides on the response. Th
 program, and no forwarding except for the user's ssh-agent.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os
@@ -76,7 +74,7 @@ class SessionHandler(Protocol):
         """Waits until the handler has finished, soon after `connection_lost`."""
 
 
-StartSessionHandler = Callable[["StockSession"], SessionHandler]
+type StartSessionHandler = Callable[["StockSession"], SessionHandler]
 """Called when the user's request is complete; returns the handler.
 
 Raises Refused to show the user an error and end the session.

@@ -5,8 +5,6 @@ received packet, so with a timeout below the idle time one lost probe closes the
 a long timeout while it is idle, and a short one while it sends.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import fcntl
@@ -86,7 +84,7 @@ class TcpTimeout:
 def _has_unacknowledged_data(sock: socket.socket) -> bool:
     try:
         queued_bytes = fcntl.ioctl(sock.fileno(), termios.TIOCOUTQ, bytes(4))
-    except (OSError, ValueError):  # the socket is closed, or the system isn't Linux
+    except OSError, ValueError:  # the socket is closed, or the system isn't Linux
         return False
     return any(queued_bytes)
 

@@ -5,8 +5,6 @@ memory, and delays nothing else. Closing either end closes both; bytes sent befo
 connects two such streams, or a tunnel and a socket.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import socket
@@ -28,7 +26,7 @@ PACE_SLACK_S = 0.05
 """Time by which a rate-limited direction may run ahead before it waits; shorter sleeps would cost more than they
 smooth."""
 
-Send = Callable[[Kind, int, object], None]
+type Send = Callable[[Kind, int, object], None]
 """`(kind, id, body)`: writes one frame of the link."""
 
 

@@ -3,8 +3,6 @@
 A MAC is a hundred times faster, but only the sender of the ping can verify it, so relayed acks are signed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import lru_cache
 from hashlib import blake2b
@@ -14,7 +12,7 @@ from discovery.swim.member_table import Sign, Verify
 from discovery.wire import MAC_BYTES, Ping
 
 KEYS_MAX = 10_000
-SharedKey = Callable[[bytes], bytes | None]
+type SharedKey = Callable[[bytes], bytes | None]
 """Returns the key that this node shares with the owner of a public key, or None if there is none."""
 
 

@@ -3,8 +3,6 @@
 Each message is sent a limited number of times. Messages with the fewest transmissions go first.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Hashable
 

@@ -4,8 +4,6 @@ Each input method (`receive`, `wake` and the others) sets the time, changes the 
 `drain`. The engine never reads a clock, opens a socket, or creates randomness of its own.
 """
 
-from __future__ import annotations
-
 import logging
 import random
 from collections import Counter

@@ -4,8 +4,6 @@ As in memberlist, a `Delegate` decides which notes are new, and the engine rebro
 updates a note's age when sending, and never changes its body.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Protocol
 

@@ -1,7 +1,5 @@
 """Effects: the requests and events that the engine gives its caller, to be carried out in order."""
 
-from __future__ import annotations
-
 import msgspec
 
 from discovery.lifecycle import Evidence, State
@@ -124,7 +122,7 @@ class Counted(msgspec.Struct, frozen=True):
     addr: Addr | None = None
 
 
-Effect = (
+type Effect = (
     Send
     | Connect
     | Sentinels

@@ -5,8 +5,6 @@ delays other responses, which causes more accusations. Round trips don't show th
 few of them, and most stay short. But all members see the same suspicions end, so they can all slow down together.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from discovery.bounded_dict import BoundedDict

@@ -3,8 +3,6 @@
 Like Serf's reconnect, it also sends periodic hellos to dead members, so that partitions heal.
 """
 
-from __future__ import annotations
-
 import logging
 from math import inf
 

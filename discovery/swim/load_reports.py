@@ -4,8 +4,6 @@ Metrics change constantly, so members are polled only while a user views them: e
 limit that is independent of the pool's size.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable
 from math import inf

@@ -1,7 +1,5 @@
 """The member table: one node's view of the pool, and the state that all components of the gossip engine share."""
 
-from __future__ import annotations
-
 import logging
 import random
 from bisect import bisect_left, bisect_right, insort
@@ -39,8 +37,8 @@ from discovery.swim.timers import Timers
 
 logger = logging.getLogger(__name__)
 
-Sign = Callable[[bytes], bytes]
-Verify = Callable[[bytes, bytes, bytes], bool]
+type Sign = Callable[[bytes], bytes]
+type Verify = Callable[[bytes, bytes, bytes], bool]
 
 RTT_SMOOTHING = 8
 """Inverse weight of a new sample in a moving average of round-trip times."""

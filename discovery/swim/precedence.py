@@ -1,7 +1,5 @@
 """Pure functions that resolve conflicting gossip about a node, such as a record versus a death report."""
 
-from __future__ import annotations
-
 from enum import Enum
 from functools import lru_cache
 from ipaddress import ip_address

@@ -1,7 +1,5 @@
 """SWIM's probe cycle: pings each member in turn, directly at first and then indirectly through other members."""
 
-from __future__ import annotations
-
 import logging
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable

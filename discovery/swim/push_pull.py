@@ -3,8 +3,6 @@
 This repairs what gossip missed.
 """
 
-from __future__ import annotations
-
 import logging
 from math import inf
 
@@ -42,9 +40,9 @@ _TOMBSTONE_OVERHEAD_BYTES = 80
 _ACCUSATION_BYTES = 160
 _ACCUSATIONS_SENT = 3
 
-_MemberDigest = dict[int, tuple[int, int]]
+type _MemberDigest = dict[int, tuple[int, int]]
 """The (incarnation, version) of each member in a peer's view, by node id."""
-_TombstoneDigest = dict[int, tuple[int, bool]]
+type _TombstoneDigest = dict[int, tuple[int, bool]]
 """The (incarnation, has left) of each tombstone in a peer's view, by node id."""
 
 

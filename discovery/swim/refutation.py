@@ -1,7 +1,5 @@
 """Refutes suspect and dead messages about the local node, by announcing a higher incarnation."""
 
-from __future__ import annotations
-
 import logging
 from math import inf
 

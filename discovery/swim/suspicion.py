@@ -7,8 +7,6 @@ malicious member can therefore cause extra checks, but no false deaths. There ar
 - `silent`: the suspicion timeout has expired, and this node's final probe has failed.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from math import inf

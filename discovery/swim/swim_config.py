@@ -1,7 +1,5 @@
 """Settings of a gossip pool, and the formulas that use them."""
 
-from __future__ import annotations
-
 from math import ceil, log, log10
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A heap of named timers. Cancelled and replaced entries are removed lazily."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from heapq import heapify, heappop, heappush
 from math import inf

@@ -1,7 +1,5 @@
 """Generates the sections of cli.md on commands and settings."""
 
-from __future__ import annotations
-
 import functools
 from collections import Counter
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Generates the sections of console-keys.md."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from agent.protocol.lists import LISTS

@@ -1,7 +1,5 @@
 """Generates the sections of json.md."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from docs.generators.markup import anchor, bullets, code_list, definition_list, definitions

@@ -1,7 +1,5 @@
 """Formats Markdown."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping, Sequence
 

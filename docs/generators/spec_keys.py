@@ -1,7 +1,5 @@
 """Generates the section of cli.md on the keys of the spec."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Strategies for what a host can give its readers: any bytes as names and lines, any number as a time."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Opens the claims that the tests of the lease see on the wire."""
 
-from __future__ import annotations
-
 from discovery.errors import RemoteError
 from discovery.lease_claim import Claim, SignedClaim, Verify, decode_claim, is_signed_by_holder
 

@@ -1,7 +1,5 @@
 """Pools on shared ports of the loopback, for the tests of the port and of the backbone."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import socket

@@ -1,7 +1,5 @@
 """A fresh TCP connect as evidence: only a port that is closed for good counts as refused."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import struct

@@ -1,7 +1,5 @@
 """Finding a node by its hostname."""
 
-from __future__ import annotations
-
 from discovery.host_facts import HostFacts, matches_host
 
 

@@ -1,7 +1,5 @@
 """Keys, ids and names."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

@@ -1,12 +1,10 @@
 """The soft lease of one node, by plain calls: what it claims, follows, ignores and gives up."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable
 from hashlib import blake2b
 from math import inf
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
@@ -25,7 +23,6 @@ from discovery.lease_claim import (
 from tests.discovery.lease_claims import open_claim
 
 CONFIG = LeaseConfig()
-E = TypeVar("E")
 
 
 def pub(index: int) -> bytes:
@@ -86,7 +83,7 @@ def run(one: Lease, until: float) -> None:
         one.wake(one.deadline())
 
 
-def reported(one: Lease, kind: type[E]) -> list[E]:
+def reported[E](one: Lease, kind: type[E]) -> list[E]:
     return [effect for effect in one.drain() if isinstance(effect, kind)]
 
 

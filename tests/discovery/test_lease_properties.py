@@ -1,7 +1,5 @@
 """Whatever befalls nodes, clocks and notes: once it is over there is one holder, and nobody ever yielded to the dead."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The table of moves, over every pair of states."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

@@ -1,7 +1,5 @@
 """mDNS on loopback: two nodes see each other, strangers' announcements do no harm, problems are told."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import struct

@@ -1,7 +1,5 @@
 """A node's own word about itself: sealed, opened, and compared."""
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests which members count as behind NAT, and which hosts are asked to relay to them."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -1,7 +1,5 @@
 """Sealed packets: what opens, what does not, and that nothing forged leaves a trace."""
 
-from __future__ import annotations
-
 import copy
 import time
 

@@ -1,7 +1,5 @@
 """Tests of reading public keys and certificates."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

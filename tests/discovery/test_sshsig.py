@@ -1,7 +1,5 @@
 """SSHSIG: ours and OpenSSH's signatures verify in both, and nothing else does."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import subprocess

@@ -1,7 +1,5 @@
 """A mesh in one signed message: sealed, opened, packed."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

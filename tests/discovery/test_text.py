@@ -1,7 +1,5 @@
 """Tests the sanitiser, and the conversion of names that are not UTF-8."""
 
-from __future__ import annotations
-
 import os
 import unicodedata
 

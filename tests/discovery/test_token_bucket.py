@@ -1,7 +1,5 @@
 """A token bucket allows its burst and its rate, and no more."""
 
-from __future__ import annotations
-
 from discovery.token_bucket import TokenBucket
 
 

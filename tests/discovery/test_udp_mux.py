@@ -1,7 +1,5 @@
 """One UDP port and the pools on it, with real sockets on the loopback."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib

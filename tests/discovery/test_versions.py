@@ -1,7 +1,5 @@
 """Tests what a node of another version may do."""
 
-from __future__ import annotations
-
 import time
 import tomllib
 

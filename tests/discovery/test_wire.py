@@ -1,7 +1,5 @@
 """The bodies of datagrams and push/pulls: typed, bounded, and open to newer senders."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from hypothesis import given

@@ -3,8 +3,6 @@
 python -m tests.drills [--machine [--record]] [--only HOSTS] [--verbose] [NAME or GROUP …]
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import multiprocessing

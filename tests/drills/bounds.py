@@ -3,8 +3,6 @@
 The figures are those of the manual, not of the code, so that a slower agent misses its bound.
 """
 
-from __future__ import annotations
-
 MARGIN_S = 30
 FOR_S = {
     "host down": 30,

@@ -1,7 +1,5 @@
 """Says what a drill is, runs one in a lab, and judges the messages that it caused."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections import Counter

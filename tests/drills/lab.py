@@ -4,8 +4,6 @@
 and no memory of another drill.
 """
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import threading

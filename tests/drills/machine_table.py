@@ -1,7 +1,5 @@
 """The drills that need a kernel of their own. web-3 is the test machine, and a text is a shell command for root there."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from tests.drills import steps as s

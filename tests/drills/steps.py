@@ -1,7 +1,5 @@
 """The steps of which the drills are made. A text is a shell command for root on web-3."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

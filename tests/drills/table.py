@@ -1,7 +1,5 @@
 """The drills in containers, by group. A text is a shell command for root on web-3."""
 
-from __future__ import annotations
-
 from tests.drills import steps as s
 from tests.drills.bounds import (
     ASK_ENGINE_S,

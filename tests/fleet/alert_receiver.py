@@ -1,7 +1,5 @@
 """An HTTP server that receives and keeps alert notifications, on 127.0.0.1 at a free port."""
 
-from __future__ import annotations
-
 import json
 import re
 import threading

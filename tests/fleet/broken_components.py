@@ -4,8 +4,6 @@ The methods of BROKEN raise until FOLDER has a file `mended`, those of BROKEN_ON
 called after that leaves a file of its name in FOLDER.
 """
 
-from __future__ import annotations
-
 import pkgutil
 import sys
 from pathlib import Path

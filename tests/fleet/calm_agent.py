@@ -3,8 +3,6 @@
 FOLDER has the file `calm` while the sender of alerts plans no fetch. Only the host with the first name keeps the checks.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from pathlib import Path

@@ -3,8 +3,6 @@
 The fleet starts once per file. A test that ends or changes a node starts one of its own in it (`start_extra_node`).
 """
 
-from __future__ import annotations
-
 import json
 import os
 import pty

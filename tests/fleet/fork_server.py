@@ -3,8 +3,6 @@
 A forked process shows its own command line in the process table.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import json

@@ -3,8 +3,6 @@
 Every process is ended by its pid when the fleet closes, even if the test stopped it or failed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import contextlib

@@ -1,7 +1,5 @@
 """Seven nodes in two meshes, each on a simulated host, for incidents that are solved in the console alone."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

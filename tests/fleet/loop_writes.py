@@ -3,8 +3,6 @@
 `preloaded` installs this in every agent that it forks. A report is a line on stderr, and `Fleet` then fails the test.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import os

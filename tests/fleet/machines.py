@@ -1,7 +1,5 @@
 """A mesh whose machines each have a home of their own, for tests of who can command a host."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import json

@@ -4,8 +4,6 @@ Hosts of different segments share no network. A host reaches another segment onl
 through a `nat` router: nothing else forwards packets.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Reads the files of nodes directly, without asking their agents: journals, versions of records, whole artifacts."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import sqlite3

@@ -6,8 +6,6 @@ arguments, environment, folder and outputs. Tests of the start itself (import ti
 library) run the real programs.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import ctypes

@@ -5,8 +5,6 @@ For kernels without netem. The kernel's header about checksums and segments is f
 checksum has to be computed again.
 """
 
-from __future__ import annotations
-
 import heapq
 import select
 import socket

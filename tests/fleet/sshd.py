@@ -1,7 +1,5 @@
 """Runs a real sshd on 127.0.0.1 at a free port, with its own host key and authorized keys."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Sequence

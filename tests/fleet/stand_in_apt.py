@@ -1,7 +1,5 @@
 """A stand-in for apt that only tells of pending upgrades, so that agents have the same ones on every machine."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

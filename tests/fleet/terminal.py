@@ -1,7 +1,5 @@
 """Runs a command in a real terminal: a tmux server of its own, which a test types into and reads."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import subprocess

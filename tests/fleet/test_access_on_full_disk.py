@@ -1,7 +1,5 @@
 """Tests revocations and lock-outs while the disk of a host is full or read-only."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests of hosts that get their network after the agent has started, have only IPv6, and change their address."""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

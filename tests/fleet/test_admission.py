@@ -1,8 +1,6 @@
 """Tests of joining by invitation, operators with certificates, and the rotation of a mesh key while views are
 watched."""
 
-from __future__ import annotations
-
 import json
 import os
 import socket

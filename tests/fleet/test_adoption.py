@@ -3,8 +3,6 @@
 Needs root and a machine that was booted with systemd, so it is a soak test.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -1,7 +1,5 @@
 """Tests that a silence belongs to one alert, and that everybody sees who acked or silenced it."""
 
-from __future__ import annotations
-
 import signal
 from typing import Any
 

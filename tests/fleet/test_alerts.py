@@ -1,7 +1,5 @@
 """Tests that a death is notified once, and that another node takes over when the notifying node dies."""
 
-from __future__ import annotations
-
 import json
 import signal
 from pathlib import Path

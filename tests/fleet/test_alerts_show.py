@@ -1,7 +1,5 @@
 """`qd alerts show` with real agents, asked through a node that isn't the sender."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from pathlib import Path

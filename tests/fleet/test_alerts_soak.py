@@ -1,8 +1,6 @@
 """Long tests of alerts while nodes are killed and receivers fail: no notification is lost, and none comes twice except
 where the manual says so."""
 
-from __future__ import annotations
-
 import json
 import random
 import resource

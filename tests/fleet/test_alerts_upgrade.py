@@ -1,7 +1,5 @@
 """Tests alerts and checks while agents of the latest release and of this version run side by side."""
 
-from __future__ import annotations
-
 import json
 import signal
 from pathlib import Path

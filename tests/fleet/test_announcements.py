@@ -1,7 +1,5 @@
 """Tests that a sender of alerts which has stopped asking hears of a change that only another host knows."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -1,8 +1,6 @@
 """Long tests of artifacts between real agents: a gigabyte whose sender or receiver is killed, a drain, and a dead
 holder that returns."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib

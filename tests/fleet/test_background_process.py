@@ -4,8 +4,6 @@ All tests share the hosts `a` and `b` of mesh alpha, and `s` of mesh beta. Each 
 desk's folder, on which it runs the real `qd`.
 """
 
-from __future__ import annotations
-
 import getpass
 import json
 import os

@@ -1,7 +1,5 @@
 """A mesh in which nothing happens does less, on simulated hosts, and misses nothing by that."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import time

@@ -1,8 +1,6 @@
 """Tests of the admin chain and its audit with real agents: equal on all nodes, verifiable by strangers, and complete
 after deaths, network cuts and damage."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

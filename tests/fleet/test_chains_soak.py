@@ -1,8 +1,6 @@
 """Long tests of chains with real agents: thousands of ops while agents are killed, records of another version,
 exports, and the history of a node whose disk is lost."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Changes of a host, as `qd changes` lists them: while its node runs, and after the node's death."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

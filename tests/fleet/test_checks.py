@@ -1,7 +1,5 @@
 """Tests of checks with real agents and a real web server. `tests/sim/test_check_histories.py` has deaths and splits."""
 
-from __future__ import annotations
-
 import signal
 import time
 import urllib.request

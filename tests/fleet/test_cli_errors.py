@@ -1,8 +1,6 @@
 """Tests of the command line's promises about errors: one line that says what to do, an exit status for each kind, and
 an empty stdout."""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

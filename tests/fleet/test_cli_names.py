@@ -1,8 +1,6 @@
 """Tests of the command line's promises about names: of commands, nodes, homes and consoles, and where they can be
 set."""
 
-from __future__ import annotations
-
 import base64
 import json
 import re

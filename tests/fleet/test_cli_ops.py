@@ -1,7 +1,5 @@
 """Tests of the command line's promises about ops: their effect, exit status and events."""
 
-from __future__ import annotations
-
 import json
 import re
 import signal

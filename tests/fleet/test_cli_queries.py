@@ -1,8 +1,6 @@
 """Tests of the command line's promises about queries: every answer has the promised keys and names the node that
 answered."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

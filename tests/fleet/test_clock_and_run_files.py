@@ -1,7 +1,5 @@
 """Tests that a clock set back and damaged files in `run/` neither block commands nor hide a node."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """A command check through real agents and `qd`."""
 
-from __future__ import annotations
-
 import os
 import pwd
 from pathlib import Path

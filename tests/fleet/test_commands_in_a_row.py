@@ -1,7 +1,5 @@
 """Tests of commands right after others: they wait for what was begun, instead of refusing."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

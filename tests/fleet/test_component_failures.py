@@ -1,7 +1,5 @@
 """No part takes the agent with it: a real agent has an error in each part."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Tests of `HOST/PROJECT` in commands, with a real agent and a fake container engine."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that hosts undo by themselves what nobody confirms, and keep what is confirmed."""
 
-from __future__ import annotations
-
 import json
 import re
 import signal

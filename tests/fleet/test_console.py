@@ -1,7 +1,5 @@
 """Tests of the console in a real terminal with real agents: its rows are correct, and its ops take effect."""
 
-from __future__ import annotations
-
 import re
 import signal
 

@@ -1,7 +1,5 @@
 """The node that `qd console` starts gives the mesh no access to the operator's machine."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Tests that `qd copy --then` changes one host at a time, and that a host whose command fails gets its files back."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 from collections.abc import Iterator

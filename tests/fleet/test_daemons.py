@@ -1,8 +1,6 @@
 """Tests of real daemons under real agents: daemons that crash, hang, stop slowly or run well, through drains and
 restarts."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

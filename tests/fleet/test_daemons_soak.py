@@ -1,8 +1,6 @@
 """Ten minutes with a daemon that crashes, one that stops slowly, one that hangs and a healthy one. Every node has to
 show the right states throughout."""
 
-from __future__ import annotations
-
 import signal
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Damages the files of a real agent. Either it recovers, or `qd status` says what was lost and how to restore it."""
 
-from __future__ import annotations
-
 import os
 import random
 import re

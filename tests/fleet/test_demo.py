@@ -1,8 +1,6 @@
 """Tests of the demo fleet with real processes: its ready line, its proof (`--check`), and that it leaves nothing
 behind, however it ends."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

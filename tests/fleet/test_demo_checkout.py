@@ -1,7 +1,5 @@
 """Tests that the demo starts from a checkout under any Python, or fails with one line that says why."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,8 +1,6 @@
 """Tests of the version trial, with the program that `qd deploy` runs on a host: a version that does not start, or
 fails its self-test, is replaced by the one before. This machine is the host."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A real agent's bugs leave a stack trace and a failure row, expected errors leave neither, and no secret is logged."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import json

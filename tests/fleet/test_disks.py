@@ -1,7 +1,5 @@
 """File systems, folders and figures of a host, through the commands and another node."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

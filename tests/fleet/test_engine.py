@@ -1,8 +1,6 @@
 """Tests of the node's engine with real agents: what it does to daemons, peers and replicas, by itself and after an
 operator's command."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Callable

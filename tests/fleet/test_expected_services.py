@@ -1,7 +1,5 @@
 """A real agent remembers which services should run. systemd is a fake on a real D-Bus."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from pathlib import Path

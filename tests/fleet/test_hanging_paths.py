@@ -1,7 +1,5 @@
 """The event loop of an agent waits for no path that a user named, and a mount that hangs fails only what uses it."""
 
-from __future__ import annotations
-
 import json
 import signal
 import sys

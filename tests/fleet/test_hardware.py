@@ -1,7 +1,5 @@
 """`qd hardware`, `qd top --at` and `qd history NODE/NAME` with real agents."""
 
-from __future__ import annotations
-
 import re
 import signal
 import sys

@@ -1,7 +1,5 @@
 """Tests `qd heartbeat` with real agents, and the page for phones."""
 
-from __future__ import annotations
-
 import signal
 import urllib.request
 from collections.abc import Iterator

@@ -1,8 +1,6 @@
 """Tests of `qd services`, `qd top` and their ops with a real agent. systemd and podman are fakes; their sockets are
 real."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

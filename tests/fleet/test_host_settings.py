@@ -1,7 +1,5 @@
 """Tests of `[[host]]` and `qd config` with real agents."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.waiting import wait_until

@@ -1,7 +1,5 @@
 """`qd images` with a real agent."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 

@@ -1,7 +1,5 @@
 """Tests of `qd import` with a real agent: its secrets are stored, and its checks work once they are in the spec."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that a machine is trusted over SSH only if it is a member, whichever side dials."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

@@ -1,7 +1,5 @@
 """Tests that `qd incident` saves what happened in a fleet, without its secrets."""
 
-from __future__ import annotations
-
 import gzip
 from pathlib import Path
 

@@ -1,8 +1,6 @@
 """Incidents that a person on call solves in the console alone, on a wide and a small screen and in `qd --plain`. Prints the
 number of keys until the cause was on the screen, and until it was cured."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack

@@ -4,8 +4,6 @@ No agent here can reboot this machine. The stand-in for that command leaves a no
 starts it again.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import pwd

@@ -1,7 +1,5 @@
 """What the holder of one key or port can't do, with real agents. tests/test_security_claims.py maps the manual to these."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import subprocess

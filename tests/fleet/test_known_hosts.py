@@ -3,8 +3,6 @@
 All tests share one fleet: `a` and `b` of mesh alpha, and `s` of mesh beta, which runs in another home.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import getpass

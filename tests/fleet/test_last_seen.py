@@ -1,7 +1,5 @@
 """Tests that the neighbours of a dead host know what it did last."""
 
-from __future__ import annotations
-
 import json
 import signal
 

@@ -1,7 +1,5 @@
 """Tests an agent whose files are replaced in place. test_deploy_trial.py does the same for a deployed agent."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -1,8 +1,6 @@
 """Tests of the node lifecycle with real agents on loopback: a node joins, leaves, dies or is stopped, and the others
 show it."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

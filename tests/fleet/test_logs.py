@@ -1,7 +1,5 @@
 """Tests that `qd logs` prints the log of the node itself, in any mesh."""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Tests commands that only read, while the host that answers them goes away, as in a rolling reboot."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import select

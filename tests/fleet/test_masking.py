@@ -1,7 +1,5 @@
 """Gives a marked secret to every source of outside text, and searches everything that agents store or send for it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gzip

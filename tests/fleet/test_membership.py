@@ -1,7 +1,5 @@
 """Who is a member: real agents that are restored, removed, or have only the mesh key."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import time

@@ -1,7 +1,5 @@
 """Meshes in separate homes watch each other. As on deployed hosts, each sees only the counts of the others."""
 
-from __future__ import annotations
-
 import shutil
 import signal
 import sys

@@ -1,8 +1,6 @@
 """Tests of several meshes in one home: each can be seen and commanded from any other. Each test runs with the gossip
 pool and with a NATS server; some of the latter are soak tests."""
 
-from __future__ import annotations
-
 import contextlib
 import signal
 import time

@@ -1,8 +1,6 @@
 """Tests of two meshes on simulated hosts: clocks an hour apart, an unplugged cable, and a host that only a gateway
 reaches. Each runs with the gossip pool, and as a soak test also with a NATS server on its own host."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import signal

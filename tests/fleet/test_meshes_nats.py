@@ -1,8 +1,6 @@
 """Tests of a NATS server as backbone that stops and returns: meanwhile agents use the gossip pool, and every view
 shows that."""
 
-from __future__ import annotations
-
 import signal
 from pathlib import Path
 from typing import Any

@@ -1,8 +1,6 @@
 """Tests of meshes that don't trust each other: impostors, and strangers with and without the backbone key. Each test
 runs with the gossip pool and with a NATS server that all of them use."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests of metrics over HTTP, read by programs that are not ours, and of a node's load history after its death."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

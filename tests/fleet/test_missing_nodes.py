@@ -1,7 +1,5 @@
 """Tests of nodes that are off: they stay listed as away until they return or are forgotten."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import signal

@@ -7,8 +7,6 @@ the journals.
 MONTH_DAYS=6 gives a shorter run, which finds only fast growth. `pytest -s` shows the figures.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

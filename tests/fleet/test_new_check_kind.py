@@ -1,7 +1,5 @@
 """Applies the recipe "A kind of check" of CONTRIBUTING.md to a copy of the code, and uses the new kind."""
 
-from __future__ import annotations
-
 import re
 import socketserver
 import subprocess

@@ -1,7 +1,5 @@
 """Applies the recipe "A fleet column" of CONTRIBUTING.md to a copy of the code, and looks for the new column."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

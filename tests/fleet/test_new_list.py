@@ -1,7 +1,5 @@
 """A list is added to a copy of the code in the way of CONTRIBUTING.md, and is then found wherever lists are."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

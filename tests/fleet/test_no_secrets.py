@@ -1,7 +1,5 @@
 """A host that loses the right `secrets`, and keys in the URLs of checks, with real agents."""
 
-from __future__ import annotations
-
 import base64
 import json
 import subprocess

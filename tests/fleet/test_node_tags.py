@@ -1,7 +1,5 @@
 """Tests of `qd tag`: the spec and all nodes see the new tags at once, and they outlive the agent."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

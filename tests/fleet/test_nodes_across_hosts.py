@@ -1,8 +1,6 @@
 """Tests of nodes on simulated hosts: evidence of a death across the network, an unplugged cable, and a clock that is
 an hour off."""
 
-from __future__ import annotations
-
 import json
 import signal
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests which operator keys a host accepts after invitations, grants, a rebuild and `qd rekey`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

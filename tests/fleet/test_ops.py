@@ -1,7 +1,5 @@
 """Tests of signed ops with real agents: each takes effect, gets an answer and shows up in the views of other nodes."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests that a host which was away obeys its orders before it starts a daemon."""
 
-from __future__ import annotations
-
 import signal
 from pathlib import Path
 from typing import Any

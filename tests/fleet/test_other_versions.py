@@ -1,7 +1,5 @@
 """Tests membership, lock-outs and key rotation beside agents of the latest release, and beside agents that are too old."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Patch day on five real hosts: once it goes well, and once a package breaks a service."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Jobs report to real agents by URL."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

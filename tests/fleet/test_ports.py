@@ -1,7 +1,5 @@
 """Tests of `qd ports`, `qd service` and the ports in `qd services`, with a real agent."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

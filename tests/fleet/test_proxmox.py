@@ -1,7 +1,5 @@
 """A real agent on a fake Proxmox node, whose files are at their real paths in the agent's own mount namespace."""
 
-from __future__ import annotations
-
 import os
 import signal
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Tests that a mesh with only compute nodes has a publisher too."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.fleet.harness import Fleet

@@ -1,7 +1,5 @@
 """Tests that every node checks an address by itself, and that an answer is one table."""
 
-from __future__ import annotations
-
 import socket
 
 import pytest

@@ -1,7 +1,5 @@
 """A read-only host beside an ordinary one: what it refuses, what skips it, and what still works through it."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Read-only hosts as the only monitor of a mesh."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.fleet.alert_receiver import AlertReceiver

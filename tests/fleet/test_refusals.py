@@ -1,8 +1,6 @@
 """Tests of errors at the start of a node, and of packets and connections that a node rejects: each has its reason in
 one line, and the node goes on."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import socket

@@ -1,8 +1,6 @@
 """Tests of ops between hosts that share no network: they go through a gateway that is in both networks, or back over a
 link that is already open."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from pathlib import Path

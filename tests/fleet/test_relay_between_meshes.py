@@ -3,8 +3,6 @@
 `tests/hosts/test_second_mesh.py` does the same across a NAT router.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import socket

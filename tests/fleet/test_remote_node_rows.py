@@ -1,8 +1,6 @@
 """Tests of one node's view of another one: its most serious problem first, its events, and its daemons after its
 death."""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Removing a contact that the spec uses: the warnings, `qd doctor`, and the rollback to such a spec."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.agent.alerts.route.test_timetable import route

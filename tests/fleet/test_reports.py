@@ -1,7 +1,5 @@
 """Real agents send each report once."""
 
-from __future__ import annotations
-
 import signal
 import time
 from pathlib import Path

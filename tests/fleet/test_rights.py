@@ -1,7 +1,5 @@
 """Roles and a host's `max_role`, with real agents and commands."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import signal

@@ -1,7 +1,5 @@
 """Tests that nodes are updated one at a time, and that a failed update ends the sequence."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

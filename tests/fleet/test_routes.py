@@ -1,7 +1,5 @@
 """Routes through real agents and `qd`: refusal, preview, escalation, and hours that outlast the sender."""
 
-from __future__ import annotations
-
 import signal
 from datetime import UTC, datetime
 

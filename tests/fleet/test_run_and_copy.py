@@ -1,8 +1,6 @@
 """Tests of `qd run` and `qd copy` on many hosts: the result of each host, the audit, and that nothing is left
 behind."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Tests that `qd search` finds what each node has, wherever it is."""
 
-from __future__ import annotations
-
 import pytest
 
 from docs.json_keys import keys_of

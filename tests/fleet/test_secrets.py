@@ -1,7 +1,5 @@
 """Tests of contacts and secrets in a mesh: which hosts get a value, and that it shows nowhere."""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Tests selectors, silences and maintenance windows through real agents and `qd`."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.fleet.alert_receiver import AlertReceiver

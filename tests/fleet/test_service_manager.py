@@ -1,7 +1,5 @@
 """Tests of the messages that an agent sends to systemd: ready, status, watchdog and stopping."""
 
-from __future__ import annotations
-
 import signal
 import socket
 from collections.abc import Iterator

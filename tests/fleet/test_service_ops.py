@@ -1,7 +1,5 @@
 """Tests of stopping, starting and restarting single daemons on two agents."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 from collections import Counter

@@ -3,8 +3,6 @@
 lab has `lab-1` and `db`; shop has `shop-1` and another `db`. `tests/hosts/test_second_mesh.py` has deployed hosts.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """Tests that a daemon goes on from its last snapshot when it moves, in one fleet of real agents."""
 
-from __future__ import annotations
-
 import re
 import signal
 from collections.abc import Iterator

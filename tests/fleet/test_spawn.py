@@ -1,7 +1,5 @@
 """Tests of nodes that this home starts: `qd spawn`, its registry, and the console's own node."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """Tests of `qd checks add`, `qd edit`, the console's forms and the protection from outdated files, with real agents."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shlex

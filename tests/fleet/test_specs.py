@@ -1,7 +1,5 @@
 """Tests of the history of specs with a real agent."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

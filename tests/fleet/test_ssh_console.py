@@ -1,8 +1,6 @@
 """Tests of the console over plain ssh, without any program of ours on the operator's machine: it shows the fleet,
 signs with the operator's key and allows nothing else."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,8 +1,6 @@
 """Tests of `qd ssh`: it reaches a host's own sshd through the mesh, even without a route, and only for operators who
 may."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 from pathlib import Path

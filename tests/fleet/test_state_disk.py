@@ -1,7 +1,5 @@
 """Real agents whose state is on a full or read-only disk, and what they delete there by themselves."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Tests of `qd status` with real agents."""
 
-from __future__ import annotations
-
 import json
 import signal
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tries every `qd` command with a copy of a stolen folder, before and after the lock-out."""
 
-from __future__ import annotations
-
 import shlex
 import subprocess
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests `qd forget HOST --stolen`, with the stolen machine online, offline or frozen."""
 
-from __future__ import annotations
-
 import signal
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that `--stolen` completes, or can be repeated, when the command or a host fails midway."""
 
-from __future__ import annotations
-
 import json
 import signal
 

@@ -1,7 +1,5 @@
 """Tests `qd operators revoke KEY --stolen`."""
 
-from __future__ import annotations
-
 import shlex
 from datetime import datetime
 from pathlib import Path

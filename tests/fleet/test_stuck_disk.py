@@ -1,7 +1,5 @@
 """A host whose disk doesn't respond keeps gossiping, accepts links and sends notifications."""
 
-from __future__ import annotations
-
 import contextlib
 import signal
 import subprocess

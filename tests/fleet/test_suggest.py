@@ -1,7 +1,5 @@
 """Tests `qd suggest` with real agents. They run in network namespaces, so that no port of this machine is tried."""
 
-from __future__ import annotations
-
 import sys
 import tomllib
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Who can read another host's private data: real agents, each with a folder of its own."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import signal

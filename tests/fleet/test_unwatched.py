@@ -1,7 +1,5 @@
 """Real agents say what they can't see, and don't call a removal a cure."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests the upgrade from the latest release: its agents run beside today's, and `qd update` replaces them."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import signal

@@ -3,8 +3,6 @@
 Each machine has its own home and its own copy of the release.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

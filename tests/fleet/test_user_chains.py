@@ -1,8 +1,6 @@
 """Tests of users' own chains with real agents: created by a spec, appended and read on any node, and complete after a
 holder's death."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import signal

@@ -1,7 +1,5 @@
 """Tests that `qd` verifies its agent, and carries revocations and removals to the hosts that lack them."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import signal

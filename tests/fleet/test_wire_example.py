@@ -1,7 +1,5 @@
 """Tests of the example client for our protocol: it reads a real agent and imports nothing from this project."""
 
-from __future__ import annotations
-
 import ast
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """Assertions and interruptions that the tests of `--stolen` share."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

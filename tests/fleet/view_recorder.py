@@ -1,7 +1,5 @@
 """Records one agent's view over time, read like the console reads it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import threading

@@ -6,8 +6,6 @@ With `--hang` the agent gets a mount namespace of its own, in which that folder 
 With `--hang-at-write` that mount takes new files, and stops answering at the first write.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ctypes

@@ -1,7 +1,5 @@
 """A web site for checks, on loopback at a free port."""
 
-from __future__ import annotations
-
 import ssl
 import threading
 from collections import Counter

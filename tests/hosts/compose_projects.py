@@ -1,7 +1,5 @@
 """Generates Compose projects from the features that decide what `docker compose up` does."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass, field
 from typing import Any

@@ -1,7 +1,5 @@
 """Fixtures for the tests on real hosts. Each file has a network of its own, so that files can run at the same time."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 

@@ -5,8 +5,6 @@ All are kept below /var/tmp/quarterdeck-hosts, or where `QD_TEST_HOSTS` says. Ea
 machine's own settings. `python -m tests.hosts.downloads` fetches all of them.
 """
 
-from __future__ import annotations
-
 import fcntl
 import hashlib
 import os

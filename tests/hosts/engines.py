@@ -3,8 +3,6 @@
 A container within a container may neither raise limits nor make groups through systemd.
 """
 
-from __future__ import annotations
-
 import json
 
 PODMAN_SETTINGS = """\

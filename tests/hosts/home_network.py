@@ -6,8 +6,6 @@ rack   198.51.100.0/24, for rented servers; its switch is in the namespace that 
 VPN    100.64.0.0/24, a switch that stands in for the tunnels of WireGuard or Tailscale
 """
 
-from __future__ import annotations
-
 from tests.hosts.downloads import debian_template, run
 from tests.hosts.nspawn_hosts import ADD_SWITCH, HostNetwork, NspawnHost
 

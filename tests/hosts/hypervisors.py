@@ -1,7 +1,5 @@
 """Installs LXC and libvirt on a test host, and creates tiny guests."""
 
-from __future__ import annotations
-
 import shutil
 
 from tests.hosts.downloads import guest_packages

@@ -1,7 +1,5 @@
 """A test host that builds the real Containerfile with Docker or Podman, and starts the image as the manual says."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import shutil

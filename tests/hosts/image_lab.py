@@ -1,7 +1,5 @@
 """Debian 13 hosts with Docker, Compose and Podman. Each runs the Compose project /srv/shop from a shared registry."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A real container registry for the test hosts, behind a proxy that records requests and injects faults."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import gzip

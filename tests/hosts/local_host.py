@@ -1,7 +1,5 @@
 """Runs the host side of `qd deploy` on this machine, without ssh."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,8 +1,6 @@
 """Builds the system of the test machine from Debian's packages, once for each release: a host's template with a kernel,
 a boot loader and the programs for disks."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from pathlib import Path

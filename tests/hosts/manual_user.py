@@ -1,7 +1,5 @@
 """Runs commands exactly as the manual prints them."""
 
-from __future__ import annotations
-
 import re
 
 from tests.fleet.terminal import Terminal

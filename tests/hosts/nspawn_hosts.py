@@ -4,8 +4,6 @@ A host is a systemd-nspawn container on an overlay of the template that all shar
 was written on a host. The user `ann` is logged in from the time a test switches a host on until it goes down.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -3,8 +3,6 @@
 Every `qd` of the tests runs there, so that no command reaches the machine that runs the tests.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

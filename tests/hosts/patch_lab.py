@@ -1,7 +1,5 @@
 """Hosts to patch. Each has a unit `shop` from a package, and the mesh runs two copies of the daemon `web`."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import subprocess

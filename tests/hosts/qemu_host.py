@@ -4,8 +4,6 @@ The processor is emulated, which needs nothing of this machine and makes the hos
 `/dev/drive-a` to `-d`: the first two are SATA with SMART, the others are SCSI and can be pulled out.
 """
 
-from __future__ import annotations
-
 import json
 import shlex
 import socket

@@ -1,7 +1,5 @@
 """A real ntfy server and a real mail server on one machine of a test's network, under the names that the manual has."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import json

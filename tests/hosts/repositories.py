@@ -1,7 +1,5 @@
 """Small repositories for apt and dnf in a folder of a host, with packages that the tests make up."""
 
-from __future__ import annotations
-
 import shlex
 import shutil
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Plays the rows of `second_mesh_table.py` through the CLI, or through the console in a real terminal."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import subprocess

@@ -4,8 +4,6 @@
 A command has `--mesh` only where the manual requires it: nothing else names the mesh.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

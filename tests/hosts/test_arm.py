@@ -4,8 +4,6 @@ On the host `pi`, Python and `uname` are ARM programs, so `qd deploy` builds and
 scripts start the emulator, because registering it with binfmt_misc would change the machine that runs the tests.
 """
 
-from __future__ import annotations
-
 import shutil
 
 import pytest

@@ -3,8 +3,6 @@
 Each test continues with the hosts of the one before.
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

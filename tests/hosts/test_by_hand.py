@@ -1,7 +1,5 @@
 """Runs the commands of docs/guides/manual-setup.md as printed, with only their placeholders replaced."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Compares `qd images update` with `docker compose pull` and `up -d`, on twins of generated projects."""
 
-from __future__ import annotations
-
 import json
 import random
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The container image with Docker and with Podman, from `make image` to the removal. The laptop runs the other node."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Any

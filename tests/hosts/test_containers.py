@@ -1,7 +1,5 @@
 """Tests of adopted containers with a real Podman: slow stops, signals, pauses, health checks."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

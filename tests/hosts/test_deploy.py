@@ -4,8 +4,6 @@ reinstalled host, sudo with a password, and undeploy.
 Each test continues with the hosts of the one before, so their order matters.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

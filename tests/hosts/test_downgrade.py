@@ -1,7 +1,5 @@
 """Follows the manual's steps for a downgrade on real hosts, and upgrades again."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests real LXC containers and libvirt VMs on one host. Each test continues with the guests of the previous one."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

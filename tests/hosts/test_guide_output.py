@@ -1,7 +1,5 @@
 """Compares the output in the guides with that of real hosts. If the output has changed, run `make guide-output`."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

@@ -1,7 +1,5 @@
 """Two hosts at home behind NAT, a rented server, and a laptop that moves: the manual's section on home networks."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Updates and rolls back images on two real hosts with Docker, Compose and Podman. Each test continues the previous one."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta

@@ -1,7 +1,5 @@
 """`qd images` with real Docker and Podman, against a real registry."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 

@@ -3,8 +3,6 @@
 Somebody is logged in to each host before its reboot, and not after it. The later tests continue with the same hosts.
 """
 
-from __future__ import annotations
-
 import subprocess
 
 import pytest

@@ -4,8 +4,6 @@ Each test is one step, and continues with the hosts of the one before. A new fea
 leaves the hosts in service. `User.types` takes only lines that a page has, so the manual can't change unnoticed.
 """
 
-from __future__ import annotations
-
 import re
 import sqlite3
 from contextlib import closing

@@ -3,8 +3,6 @@
 Compose starts all containers, also those of Podman. All cases are played at the same time.
 """
 
-from __future__ import annotations
-
 import json
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, NamedTuple

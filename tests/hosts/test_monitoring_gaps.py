@@ -3,8 +3,6 @@
 Each test continues with the host of the one before, so their order matters.
 """
 
-from __future__ import annotations
-
 import shutil
 
 import pytest

@@ -1,7 +1,5 @@
 """Patches real hosts with apt and dnf, while somebody is logged in to each and a web service has to answer all the time."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 

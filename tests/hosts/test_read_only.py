@@ -3,8 +3,6 @@
 Each test continues with the hosts of the one before, so their order matters.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

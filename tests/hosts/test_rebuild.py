@@ -1,7 +1,5 @@
 """Rebuilds a mesh from a backup of the configuration folder, as docs/guides/disaster-recovery.md describes."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.hosts.operator_machine import Operator

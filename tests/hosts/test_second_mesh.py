@@ -3,8 +3,6 @@
 The hosts are deployed once, and each test continues with the state that the one before left, so run the whole file.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator, Sequence

@@ -1,8 +1,6 @@
 """Tests of `qd ssh`, `qd run`, `qd copy`, the console over ssh and the example spec on hosts that `qd deploy` has set
 up."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

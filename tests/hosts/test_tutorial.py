@@ -3,8 +3,6 @@
 Each test is one numbered section, and reuses the hosts of the previous test. `ntfy.sh` is a server in the test network.
 """
 
-from __future__ import annotations
-
 import re
 from itertools import groupby
 

@@ -1,7 +1,5 @@
 """Tests of systemd units on a real host: aliases, conditions, sockets, timers, and the journal."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

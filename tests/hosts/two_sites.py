@@ -6,8 +6,6 @@ shop   shop-1 and shop-2, behind a NAT router; the operator's machine starts in 
 The nodes of lab-1 and shop-1 are the gateways, and both are named `gate`. `lab` sorts first, so it is the default mesh.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """A web service with two copies, and a visitor who needs an answer from one of them all the time."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """`make test` plays the first seed of each simulation. The other seeds are soak tests, unless they are marked as slow."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

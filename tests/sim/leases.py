@@ -1,7 +1,5 @@
 """A simulated mesh whose nodes keep their soft lease: notes ride on the real pool, candidates come from its views."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from math import inf

@@ -4,8 +4,6 @@ The engine is the real one, bytes and all; only sockets, clocks and signatures a
 starts elsewhere and, with `skew`, goes at its own pace, so nothing can lean on a common time.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """Scenarios: lists of operations on a simulated network, readable from top to bottom."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any

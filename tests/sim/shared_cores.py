@@ -4,8 +4,6 @@ The scheduler is round robin. Each agent runs turns of an event loop: a batch of
 follow `ConnectionPool`, with its constants, because a login costs more than all other work of the failure detector.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ The nodes and the `qd` commands are real; time, the network and the machines are
 a failed history, add its seed to `DEFAULT_SEEDS`. `test_disaster_histories.py` adds partitions and snapshots.
 """
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

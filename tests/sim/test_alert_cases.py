@@ -1,7 +1,5 @@
 """Plays single situations that once sent a wrong notification, with random timing."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

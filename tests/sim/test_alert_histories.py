@@ -1,7 +1,5 @@
 """Plays seeded histories against the code that decides on messages: nothing is lost, false or sent twice."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """The backbone's pool in virtual time: WAN timing, no links kept, thirty members and bad weather."""
 
-from __future__ import annotations
-
 import pytest
 
 from discovery import wire

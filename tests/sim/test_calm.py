@@ -1,7 +1,5 @@
 """A calm pool in virtual time: few probes, and a lease without renewals."""
 
-from __future__ import annotations
-
 import pytest
 
 from discovery.lifecycle import Evidence, State

@@ -1,7 +1,5 @@
 """Anything may happen in any order; once it stops, everybody sees what is. And no verdict was ever a lie."""
 
-from __future__ import annotations
-
 import pytest
 
 from discovery.lifecycle import Evidence, State

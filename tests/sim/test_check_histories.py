@@ -1,7 +1,5 @@
 """Histories of checks in a simulated mesh: who probes, and what aggregators say through deaths, splits and lost lines."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

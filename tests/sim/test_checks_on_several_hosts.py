@@ -1,7 +1,5 @@
 """Checks and heartbeats that fail on only some of their hosts, from the fault to the notification."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

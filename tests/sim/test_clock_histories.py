@@ -1,8 +1,6 @@
 """Steps the clocks of a simulated mesh by hours and years. No heartbeat may be wrongly late or on time, and no
 outage may be forgotten."""
 
-from __future__ import annotations
-
 import random
 from math import inf
 

@@ -1,7 +1,5 @@
 """Simulates command checks with their alerts, and checks that are disabled or removed."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

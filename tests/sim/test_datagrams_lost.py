@@ -1,7 +1,5 @@
 """Firewalls that let only TCP through, or only UDP: nobody dies of them, and who is concerned is known."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -4,8 +4,6 @@ The agents, `qd` and the installer of `qd deploy` are real; time, the network, s
 that fails is shrunk, and its story is printed.
 """
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

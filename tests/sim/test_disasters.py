@@ -1,7 +1,5 @@
 """Plays disasters that `test_disaster_histories.py` generates only rarely, with its machines and rules."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Plays seeded drains against the real `Assignments` of three nodes, with slow gossip and daemons that stop slowly."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import random

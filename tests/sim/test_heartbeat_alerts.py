@@ -1,7 +1,5 @@
 """Heartbeats from the job's report to the notification, on simulated hosts."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """Plays seeded histories of releases, recreations, restarts, clock jumps and faults against a host's image checks."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import random

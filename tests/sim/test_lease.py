@@ -1,7 +1,5 @@
 """The soft lease over the real pool, in virtual time: one publisher, and soon another when it fails."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -3,8 +3,6 @@
 It may cost the others some looking. It must never make a live node Dead, a dead one live, or put words into another's mouth.
 """
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Loads that change all the time: a pool doesn't gossip itself warm, and who looks sees them as they are."""
 
-from __future__ import annotations
-
 import pytest
 
 from discovery.lifecycle import Evidence, State

@@ -1,7 +1,5 @@
 """Whatever operators do, a problem reaches its contacts, and nobody is paged for what is healthy or not theirs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

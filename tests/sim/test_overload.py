@@ -1,8 +1,6 @@
 """Agents that share processors: after a burst of work or a freeze the mesh becomes idle again, and nobody is declared
 dead for being busy."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

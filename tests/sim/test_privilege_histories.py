@@ -1,7 +1,5 @@
 """Plays seeded histories of conversions, restarts and grants, and checks which monitoring gaps count as lost."""
 
-from __future__ import annotations
-
 from agent.host.access_history import FACT, FORMER_SOURCES_MAX, AccessHistory
 from agent.protocol.reading import Reading
 from agent.rpc.doctor.unwatched import source_rows

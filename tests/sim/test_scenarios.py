@@ -1,7 +1,5 @@
 """What a pool promises, played in virtual time with the real engine."""
 
-from __future__ import annotations
-
 from statistics import median
 
 import pytest

@@ -1,7 +1,5 @@
 """Time until a member that answers nobody is dead: counted from the first ping without an answer."""
 
-from __future__ import annotations
-
 import pytest
 
 from discovery.lifecycle import Evidence, State

@@ -1,7 +1,5 @@
 """A host so busy that every answer takes long: nobody is accused of it, and nobody makes it worse."""
 
-from __future__ import annotations
-
 import pytest
 
 from discovery.lifecycle import Evidence, State

@@ -1,7 +1,5 @@
 """Pairs troubles with circumstances: each is named in time, ends only when it is over, and rings once."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.alerts.group import inhibitor

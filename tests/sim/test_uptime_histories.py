@@ -1,7 +1,5 @@
 """Compares the uptime and the events of every kind of check with what happened in a simulated mesh."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 

@@ -8,8 +8,6 @@
 `record_deployed.py` calls this in the place of the whole command, which needs ssh and systemd.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib

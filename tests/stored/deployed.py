@@ -10,8 +10,6 @@ Up to 0.6.0, a new host gets a copy of its inviter's whole `authorized_operators
 In both, a person finally adds `LOCAL_KEY` on web-3. The roster has only the key that created the mesh.
 """
 
-from __future__ import annotations
-
 import subprocess
 import tarfile
 from collections.abc import Iterator

@@ -6,8 +6,6 @@
 the second migration. `FOLDER/whole` was never interrupted.
 """
 
-from __future__ import annotations
-
 import io
 import itertools
 import os

@@ -1,7 +1,5 @@
 """Reads the table headers that commands print into a pipe. Scripts select columns by position, so a new column goes last."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable

@@ -13,8 +13,6 @@ A host gets its keys from the code that `qd deploy` runs in that version. Only s
 - 0.1.0 has no `qd deploy`. People ran `qd invite` and `qd join` themselves.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import shutil

@@ -5,8 +5,6 @@
 Writes `hosts.tar.xz` into the folder of that version. It needs what the tests in `tests/hosts` need.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import tempfile

@@ -7,8 +7,6 @@ Writes `home.tar.xz` and `surface.json` into the folder of that version. The hom
 running processes, and lists of packages, mounts and files in /etc. So record it on a fresh system.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import shutil

@@ -1,7 +1,5 @@
 """The released versions, and their code from this repository's history."""
 
-from __future__ import annotations
-
 import compileall
 import fcntl
 import io

@@ -4,8 +4,6 @@ PYTHONPATH.
 `missing_paths` finds what one version offered and another one does not.
 """
 
-from __future__ import annotations
-
 import ast
 import importlib
 import inspect

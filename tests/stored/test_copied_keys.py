@@ -1,7 +1,5 @@
 """Tests that an upgrade disables the operator keys that released versions copied between hosts, and locks nobody out."""
 
-from __future__ import annotations
-
 import json
 from contextlib import ExitStack
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that the meshes that released versions deployed have the expected operator keys, and that they run."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

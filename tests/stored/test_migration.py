@@ -1,7 +1,5 @@
 """Tests that the migration of a stored home survives a SIGKILL, a rollback and a disk that refuses writes."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import sqlite3

@@ -1,7 +1,5 @@
 """Tests that piped tables keep the columns of 0.5.0 and later releases in place. New columns go last."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

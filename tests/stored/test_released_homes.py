@@ -4,8 +4,6 @@ exists.
 `record_release.py` recorded both.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

@@ -3,8 +3,6 @@
 All but `probe_counts` were in 0.1.0 or 0.2.0.
 """
 
-from __future__ import annotations
-
 import inspect
 import pkgutil
 

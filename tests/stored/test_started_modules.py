@@ -4,8 +4,6 @@ Until its update, such an agent starts today's modules by name. The command line
 written out, so that they don't follow a change of today's code. The released code decodes the answers.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import socket

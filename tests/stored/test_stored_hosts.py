@@ -4,8 +4,6 @@ web-1 has updated the image of a Compose service, and nas is read-only. The key 
 out as stolen. The agents run in network namespaces, because their homes have the addresses of the recording.
 """
 
-from __future__ import annotations
-
 import copy
 import json
 import shutil

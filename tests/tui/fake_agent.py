@@ -3,8 +3,6 @@
 It looks like a node of a home, because its run entry has the pid of a living process (this one).
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import os

@@ -1,12 +1,14 @@
 """The command line `qd`. A command's module is imported when the command runs; only the console imports textual."""
 
-from __future__ import annotations
-
 import gc
 import os
 import sys
+lazy import contextlib
 
 from agent.system.runtime.startup_interrupt import StartupInterrupt
+lazy from agent.system.install.build_id import version_line
+lazy from tui.cli.commands.alerting.watched_job import exec_job
+lazy from tui.cli.unprintable import replace_unprintable
 
 GC_THRESHOLD = 100_000
 """Allocations that trigger a garbage collection. A command's imports need fewer, so a short command never collects."""
@@ -43,8 +45,6 @@ def _print_version() -> bool:
     Returns False if the write fails, so that the regular code path reports the error.
     """
     with StartupInterrupt():
-        from agent.system.install.build_id import version_line
-
         line = f"{version_line()}\n".encode()
     try:
         return os.write(1, line) == len(line)
@@ -86,15 +86,11 @@ def _run_heartbeat(qd_args: list[str], job: list[str]) -> int:
     A bad option or a broken library therefore can't prevent a cron job. The job can't run twice, because `qd heartbeat`
     exits instead of returning once it has started the job.
     """
-    from tui.cli.commands.alerting.watched_job import exec_job
-
     try:
         status = _main([*qd_args, "--", *job])
         if status > 128:  # interrupted
             return status
     except Exception as error:
-        import contextlib
-
         with contextlib.suppress(OSError):
             print(
                 f"qd: heartbeat: this run is not reported: {error!r}; run `qd deploy` for this host",
@@ -105,9 +101,8 @@ def _run_heartbeat(qd_args: list[str], job: list[str]) -> int:
 
 def _main(argv: list[str] | None) -> int:
     with StartupInterrupt():
-        from tui.cli import program
-        from tui.cli.unprintable import replace_unprintable
+        from tui.cli import program  # noqa: PLC0415 - must load inside this block
 
+        replace_unprintable()
     gc.set_threshold(GC_THRESHOLD)
-    replace_unprintable()
     return program.main(argv)

@@ -1,7 +1,5 @@
 """Shared by all commands: common options, output, input, and running async code."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import io
@@ -11,7 +9,7 @@ import stat
 import sys
 from collections.abc import Callable, Coroutine
 from pathlib import Path
-from typing import Any, TextIO, TypeVar, cast
+from typing import Any, TextIO, cast
 
 import click
 import msgspec
@@ -27,11 +25,12 @@ from discovery.error_log import log_gathered_errors
 from tui.cli.text_arguments import require_text_params
 from tui.exit_codes import USAGE, Fail, as_usage_error
 from tui.ops.scope import Scope, SharedOptions, print_notice, suggest_mesh
+lazy from agent.text.textfiles import decode_text
+lazy from tui.client import attach
+lazy from tui.keys.known_hosts import KnownHosts
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
-F = TypeVar("F", bound=Callable[..., Any])
 
 OPTIONS = {option.name: option for option in (*AGENT_OPTIONS, *CLIENT_OPTIONS)}
 COMMON_OPTIONS = ("home", "via", "mesh", "operator_key", "json")
@@ -42,7 +41,7 @@ CONFIRMATION_SKIPPED = "tui.cli.unasked"
 """Key in click's `Context.meta`, set when a confirmation was skipped because there is no terminal."""
 
 
-def scoped(
+def scoped[F: Callable[..., Any]](
     *extra_options: str, reach: tuple[str, ...] = COMMON_OPTIONS, **help_texts: str
 ) -> Callable[[F], Any]:
     """Adds shared options to a command, and passes their values to it as the argument `scope`.
@@ -101,17 +100,16 @@ def _fall_back_to_host_home(home: Home) -> Home:
     agent_home = host_home(home)
     if agent_home is None:
         return home
-    from tui.client import attach
 
     return agent_home if attach.ssh_session_client is None else home
 
 
-def run_async(work: Coroutine[Any, Any, T]) -> T:
+def run_async[T](work: Coroutine[Any, Any, T]) -> T:
     """Runs a command's coroutine to completion. Raises BrokenPipeError if the reader of stdout closes the pipe."""
     return asyncio.run(_cancel_on_broken_pipe(work))
 
 
-async def _cancel_on_broken_pipe(work: Coroutine[Any, Any, T]) -> T:
+async def _cancel_on_broken_pipe[T](work: Coroutine[Any, Any, T]) -> T:
     """Awaits `work`, and cancels it if the reader of stdout closes the pipe.
 
     A command that follows a log may write nothing for hours, so it can't rely on a write error.
@@ -146,7 +144,7 @@ def _stdout_pipe_fd() -> int | None:
     try:
         fd = sys.stdout.fileno()
         return fd if stat.S_ISFIFO(os.fstat(fd).st_mode) else None
-    except (OSError, ValueError, AttributeError):
+    except OSError, ValueError, AttributeError:
         return None
 
 
@@ -170,8 +168,6 @@ def read_input(path: str, max_bytes: int, file_kind: str, size_hint: str) -> byt
 
 def read_text(path: str, max_bytes: int, file_kind: str, size_hint: str) -> str:
     """Reads a UTF-8 file, or stdin for `-`. Raises a usage error if that fails."""
-    from agent.text.textfiles import decode_text
-
     data = read_input(path, max_bytes, file_kind, size_hint)
     with as_usage_error(path):
         return decode_text(data)
@@ -256,8 +252,6 @@ def needs_confirmation(scope: Scope) -> bool:
 
 def complete_node_names(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[str]:
     """Returns shell completions for a NODE argument: local nodes and stored hosts. Makes no network request."""
-    from tui.keys.known_hosts import KnownHosts
-
     try:
         home = enter_home(Home.open(ctx.params.get("home")))
         names = {entry.name for entry in home.running()}

@@ -1,13 +1,12 @@
 """Shell completion of names that have to be fetched from the mesh: checks, contacts, secrets and services."""
 
-from __future__ import annotations
-
 import logging
 import os
 import re
 import sys
 from collections.abc import Iterable
 from pathlib import Path
+lazy import subprocess
 
 import click
 import msgspec
@@ -52,8 +51,6 @@ class _Named(msgspec.Struct):
 
 def _listed_names(ctx: click.Context, command: str, *arguments: str) -> list[str]:
     """Returns the names that a `qd` list command prints. The subprocess has no terminal, so it can't disturb the shell."""
-    import subprocess
-
     argv = [sys.executable, "-m", "tui.cli", command, "--json", *_connection_options(ctx), *arguments]
     environment = {name: value for name, value in os.environ.items() if not name.endswith("_COMPLETE")}
     # Import this installation, never a folder `tui` in the working directory.

@@ -1,7 +1,5 @@
 """Streams node changes and events for `--watch` and `--follow`, reconnecting if the agent goes away."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -9,7 +7,6 @@ import shutil
 import sys
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable
-from typing import TYPE_CHECKING
 
 import click
 
@@ -21,12 +18,14 @@ from tui.client.all_nodes import has_left, watch
 from tui.client.dial.reconnect import reconnecting
 from tui.console.polls.remote_events import EventCursors
 from tui.ops.scope import Scope
-
-if TYPE_CHECKING:
-    from agent.protocol.api.events import Event
-    from agent.protocol.api.lists import Row
-    from agent.protocol.api.watch import WatchFrame
-    from tui.client.client import Client
+lazy from agent.protocol.api.events import Event
+lazy from agent.protocol.api.lists import Row
+lazy from agent.protocol.api.watch import WatchFrame
+lazy from agent.views.events.event_dedup import SAME_EVENT_MS, SeenEvents
+lazy from agent.views.events.event_rows import EventRow
+lazy from tui.cli.mesh_client import known_meshes
+lazy from tui.cli.text_table import event_line, first_lines, nodes_table
+lazy from tui.client.client import Client
 
 logger = logging.getLogger(__name__)
 
@@ -42,8 +41,6 @@ REDRAW_PAUSE_FACTOR = 10
 @contextlib.asynccontextmanager
 async def agent_connection(scope: Scope) -> AsyncIterator[Client]:
     """Connects to an agent for the duration of the block. Raises Refused if `--mesh` names an unknown mesh."""
-    from tui.cli.mesh_client import known_meshes
-
     async with await scope.attach() as client:
         if scope.mesh is not None:
             await known_meshes(client, scope.mesh)
@@ -126,8 +123,6 @@ class _TablePrinter:
         self._pause_until = 0.0
 
     def print_if_due(self, rows: Iterable[Row], own_id: str, *, skip_pause: bool) -> None:
-        from tui.cli.text_table import first_lines, nodes_table
-
         if not self.has_changes and not self._is_terminal:
             return
         started_at = time.monotonic()
@@ -156,9 +151,6 @@ async def fleet_events(client: Client) -> list[Event]:
 
 async def follow_events(scope: Scope, selection: RowSelection, limit: int | None) -> None:
     """Prints the last `limit` events, and then each new one. Covers the whole fleet, or with --via only that node."""
-    from agent.views.events.event_dedup import SAME_EVENT_MS, SeenEvents
-    from tui.cli.text_table import event_line
-
     seen = SeenEvents()
     last_printed_ms: int | None = None  # None until the first event is printed
     is_fleet_wide = scope.via is None
@@ -193,7 +185,7 @@ async def follow_events(scope: Scope, selection: RowSelection, limit: int | None
             print_text(event_line(event))
 
 
-async def _live_events(client: Client, *, fleet: bool) -> AsyncGenerator[Event, None]:
+async def _live_events(client: Client, *, fleet: bool) -> AsyncGenerator[Event]:
     """Yields the agent's most recent events and then new ones. With `fleet`, also polls the other nodes for theirs."""
     queue: asyncio.Queue[Event | None] = asyncio.Queue()
 
@@ -229,8 +221,6 @@ def _at_ms(event: Event) -> int:
 
 def is_event_visible(scope: Scope, event: Event) -> bool:
     """Returns True if `qd events` prints this event."""
-    from agent.views.events.event_rows import EventRow
-
     hides_routine = not (scope.json or scope.options["all"]) and is_terminal(sys.stdout)
     if hides_routine and EventRow(event, 0).is_routine:
         return False

@@ -1,7 +1,5 @@
 """Suggests the right command after a typo, or when the user types a command from another tool."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 _ADD_CHECK = "`qd checks add NAME URL` adds a check"

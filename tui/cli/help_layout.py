@@ -1,7 +1,5 @@
 """Command classes that list the common options in a separate section at the end of `--help`."""
 
-from __future__ import annotations
-
 import click
 
 from tui.cli.common import COMMON_OPTIONS, OPTIONS

@@ -1,10 +1,7 @@
 """Fetches the host data that a filter needs, and refuses a change whose filter has a misspelt exclusion."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 from agent.views.filters.host_terms import needs_hosts
 from agent.views.filters.locator import Locator, LocatorError, Schema, Term, split_values
@@ -14,9 +11,7 @@ from tui.client.all_nodes import all_nodes
 from tui.exit_codes import USAGE, Fail
 from tui.model.user_input.did_you_mean import suggest
 from tui.ops.scope import Scope
-
-if TYPE_CHECKING:
-    from tui.ops.sender import TargetResolver
+lazy from tui.ops.sender import TargetResolver
 
 
 async def with_hosts(scope: Scope, locator: Locator, schema: Schema) -> Locator:

@@ -1,7 +1,5 @@
 """The arguments that every list command takes: hosts, a filter on its own columns, and `--since` if its rows have a time."""
 
-from __future__ import annotations
-
 import functools
 import inspect
 from collections.abc import Callable, Mapping, Sequence
@@ -15,6 +13,7 @@ from tui.cli.row_selection import EVERYTHING, ListArguments
 from tui.cli.time_options import time_option
 from tui.exit_codes import closest_match
 from tui.ops.scope import Scope
+lazy from tui.cli.list_selection import select_rows
 
 HELP = (
     "NODE: the name of a host, `all`, or a filter of hosts such as tag.zone=a. "
@@ -34,8 +33,6 @@ def list_arguments(declared: ListArguments) -> Callable[[Callable[..., Any]], An
             selection = EVERYTHING
             has_subcommand = click.get_current_context().invoked_subcommand is not None
             if (words or since is not None) and not has_subcommand:
-                from tui.cli.list_selection import select_rows  # late: loading the views takes time
-
                 selection = run_async(select_rows(scope, declared, words, since))
             return command(scope=scope, selection=selection, **kwargs)
 

@@ -1,7 +1,5 @@
 """Splits a list command's arguments into host selectors and row filters, and compiles the filters to predicates."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -26,7 +24,7 @@ from tui.ops.scope import Scope, print_notice
 
 logger = logging.getLogger(__name__)
 
-RowTest = Callable[[Mapping[str, Any]], bool]
+type RowTest = Callable[[Mapping[str, Any]], bool]
 
 
 @retry_on_lost_link

@@ -1,18 +1,16 @@
 """Fetches a list from the agents, and prints it with notices about hosts whose rows are missing."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 import msgspec
 
 from agent.protocol.lists.daemons import DAEMONS
 from agent.protocol.lists.failures import FAILURES
-from agent.protocol.lists.list_spec import ListSpec, R
-from agent.protocol.lists.listing import AWAY, NOTE_NAMES_MAX, Item, Listing, Query
+from agent.protocol.lists.list_spec import Listed, ListSpec
+from agent.protocol.lists.listing import AWAY, NOTE_NAMES_MAX, Listing, Query
 from agent.protocol.lists.operators import OPERATORS
 from agent.protocol.lists.services import SERVICES, ListedService
 from agent.protocol.restrictions import METHOD_EFFECTS, Effect
@@ -26,20 +24,21 @@ from tui.client.dial.reconnect import optional_request, retry_on_lost_link
 from tui.client.failure_history import fetch_failure_history
 from tui.exit_codes import NOT_AUTHORISED, OK, UNREACHABLE, refusal_status
 from tui.ops.scope import Scope, print_notice
-
-if TYPE_CHECKING:
-    from tui.client.client import Client
+lazy from agent.protocol.lists.services import service_gaps, with_services
+lazy from tui.cli.targets import select_for_reading
+lazy from tui.cli.text_table import list_table
+lazy from tui.client.client import Client
 
 logger = logging.getLogger(__name__)
 
-FetchList = Callable[["Client", tuple[str, ...] | None], Awaitable[Listing[Item]]]
+type FetchList[Item] = Callable[["Client", tuple[str, ...] | None], Awaitable[Listing[Item]]]
 """Fetches a list from one agent, for the nodes with the given ids or for all nodes if the ids are None."""
 ONE_MESH_FOR_SCRIPTS = ("contacts", "secrets", "specs", "operators")
 """Lists that cover one mesh in a pipe and with --json."""
 
 
 @retry_on_lost_link
-async def read_list(
+async def read_list[R: Listed](
     scope: Scope, spec: ListSpec[R], nodes: Sequence[str] = (), /, **query: object
 ) -> Listing[R]:
     """Fetches a list for the nodes that the names and filters in `nodes` select, or for all nodes.
@@ -64,7 +63,7 @@ async def read_list(
         return await fetch(client, None)
 
 
-async def collect(
+async def collect[Item](
     scope: Scope,
     nodes: Sequence[str],
     fetch: FetchList[Item],
@@ -100,7 +99,7 @@ async def collect(
     return listing
 
 
-async def _fetch_for_nodes(
+async def _fetch_for_nodes[Item](
     scope: Scope,
     nodes: Sequence[str],
     fetch: FetchList[Item],
@@ -113,8 +112,6 @@ async def _fetch_for_nodes(
     Set `own_mesh` for data that agents of other meshes don't have. `nodes` may then also name nodes that have left the
     mesh. `effect` is what the query needs a node to allow, such as showing logs; filters skip nodes that forbid it.
     """
-    from tui.cli.targets import select_for_reading
-
     async with scope.resolver() as resolver:
         selected = await select_for_reading(resolver, nodes, scope.mesh, effect, gone_too=own_mesh)
         targets = {target.id: target for target in selected}
@@ -135,8 +132,6 @@ async def fetch_daemons_and_services(
     client: Client, mesh: str | None, *, usage: bool = True, every: bool = False
 ) -> Listing:
     """Returns all daemons, and the units and containers that have a problem; with `every`, the healthy ones too."""
-    from agent.protocol.lists.services import service_gaps, with_services
-
     listing = await client.fetch(DAEMONS, Query(mesh=mesh, all=True))
     services: Listing[ListedService] = Listing()
     with optional_request():  # the daemons are shown even if this fails
@@ -144,7 +139,7 @@ async def fetch_daemons_and_services(
     return Listing.join(with_services(listing, services.rows), service_gaps(services))
 
 
-def print_list(
+def print_list[R: Listed](
     scope: Scope,
     spec: ListSpec,
     listing: Listing[R],
@@ -158,8 +153,6 @@ def print_list(
     If hosts were selected and `by_name` is set, a host that doesn't respond or denies access makes the command fail.
     `empty` is printed on stderr instead of an empty table.
     """
-    from tui.cli.text_table import list_table
-
     by_name = by_name and bool(selection.hosts)
     has_no_match = selection.print_if_none_match(scope, listing.rows)
     listing.rows = selection.keep(listing.rows)
@@ -178,7 +171,7 @@ def print_list(
     return report_missing(listing, by_name=by_name, max_names=max_names)
 
 
-def _has_mesh_column(scope: Scope, spec: ListSpec, listing: Listing[R]) -> bool | None:
+def _has_mesh_column[R: Listed](scope: Scope, spec: ListSpec, listing: Listing[R]) -> bool | None:
     """Returns True to show the MESH column, False to hide it, and None to use the view's default."""
     if is_for_script(scope):
         # Piped columns are an interface, and don't depend on the number of meshes.

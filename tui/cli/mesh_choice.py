@@ -1,7 +1,5 @@
 """Chooses the mesh for a single-mesh command when this machine is configured for several meshes."""
 
-from __future__ import annotations
-
 import logging
 import sys
 from dataclasses import replace
@@ -13,15 +11,14 @@ from tui.cli.common import is_interactive, is_terminal
 from tui.exit_codes import USAGE, Fail
 from tui.ops.scope import Scope, print_notice, suggest_mesh
 from tui.prompts import ask_text
+lazy from tui.client import attach
+lazy from tui.client.meshes.mesh_config import read_mesh_config
 
 logger = logging.getLogger(__name__)
 
 
 def mesh_choices(scope: Scope) -> list[str]:
     """Returns the meshes that the command could apply to, the default first. Empty if only one mesh is possible."""
-    from tui.client import attach
-    from tui.client.meshes.mesh_config import read_mesh_config
-
     if scope.mesh is not None or scope.via is not None or attach.ssh_session_client is not None:
         return []
     meshes = read_mesh_config(scope.home).names

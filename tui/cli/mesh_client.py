@@ -1,21 +1,22 @@
 """Connects a command to a node of a specific mesh, because only a mesh's own nodes can read and change its data."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 from discovery.errors import Refused, Unreachable
 from discovery.wording import some_names
 from tui.cli.mesh_choice import report_omitted_meshes
 from tui.ops.scope import Scope, print_notice
-
-if TYPE_CHECKING:
-    from agent.protocol.api.meshes import MeshInfo
-    from agent.protocol.lists.nodes import ListedNode
-    from tui.client.client import Client
+lazy from agent.protocol.api.meshes import MeshInfo
+lazy from agent.protocol.lists.nodes import ListedNode
+lazy from agent.views.fleet.meshes import ListedMesh
+lazy from tui.client import attach
+lazy from tui.client.all_nodes import list_all_nodes
+lazy from tui.client.client import Client
+lazy from tui.client.meshes.attach_meshes import switch_to_mesh
+lazy from tui.client.meshes.mesh_dialer import MeshDialer
+lazy from tui.keys.known_hosts import KnownHosts
 
 logger = logging.getLogger(__name__)
 
@@ -43,8 +44,6 @@ async def connect_to_mesh(scope: Scope, mesh: str | None = None) -> Client:
 
     In the last case, a notice on stderr lists the omitted meshes.
     """
-    from tui.client.meshes.attach_meshes import switch_to_mesh
-
     scope = replace(scope, mesh=mesh or scope.mesh)
     client = await scope.attach_across()
     try:
@@ -81,10 +80,6 @@ async def attach_to_storage_host(scope: Scope) -> Client:
     Uses the node that commands connect to by default if it can store files or was named with --via. Otherwise connects to
     another host of the same mesh.
     """
-    from tui.client import attach
-    from tui.client.all_nodes import list_all_nodes
-    from tui.client.meshes.mesh_dialer import MeshDialer
-
     client = await attach_in_mesh(scope)
     if scope.via is not None or attach.ssh_session_client is not None:
         return client
@@ -126,7 +121,6 @@ async def report_hidden_nodes(client: Client, mesh: str | None) -> None:
     """Prints a notice if the nodes of `mesh` are hidden because that mesh hasn't authorized the client's mesh."""
     if mesh is None:
         return
-    from agent.views.fleet.meshes import ListedMesh
 
     for row in map(ListedMesh.decode, await client.meshes()):
         total = row.nodes.get("total") if row.nodes else None
@@ -144,9 +138,6 @@ async def warn_of_partition(scope: Scope, client: Client, mesh: str) -> None:
     A host counts as unreachable if it stopped responding, or if it is stored on this machine but missing from the
     agent's node list.
     """
-    from tui.client.all_nodes import list_all_nodes
-    from tui.keys.known_hosts import KnownHosts
-
     rows = [row for row in await list_all_nodes(client, mesh) if row.is_host]
     names = {row.name for row in rows if row.evidence is not None and row.evidence.kind == "silent"}
     names |= {host.name for host in KnownHosts(scope.home).of(mesh)} - {row.name for row in rows}

@@ -1,7 +1,5 @@
 """Selects and orders the fleet's columns for `qd nodes`."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable
 

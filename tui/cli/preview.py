@@ -1,22 +1,32 @@
 """Shows a prepared operation on the command line, and asks for its confirmation."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from tui.cli.common import needs_confirmation, print_json, print_text
 from tui.cli.send_op import UnresolvedName, require_yes
 from tui.exit_codes import OK
 from tui.ops.op_result import blank_result
 from tui.ops.scope import Scope, print_notice
-
-if TYPE_CHECKING:
-    from agent.views.filters.locator import Locator
-    from tui.cli.targets import Selection
-    from tui.model.ops.blast_radius import Forecast
-    from tui.ops.prepare import MeshOperation, Operation, Prepared
-    from tui.ops.sender import Target, TargetResolver
+lazy from agent.views.filters.locator import Locator
+lazy from agent.views.fleet.meshes import MeshRow
+lazy from agent.views.fleet.node_row import NodeRow
+lazy from tui.cli.mesh_choice import mesh_choices
+lazy from tui.cli.targets import Selection
+lazy from tui.keys.signers import choose_signer
+lazy from tui.model.ops.blast_radius import Forecast
+lazy from tui.ops.prepare import (
+    CommandOperation,
+    Details,
+    FleetView,
+    HostChoice,
+    MeshOperation,
+    Operation,
+    Prepared,
+    prepare,
+    read_details,
+)
+lazy from tui.ops.prepare.confirmations import forecast_confirmation, forecast_lines
+lazy from tui.ops.sender import Target, TargetResolver
 
 
 async def prepare_for(
@@ -29,10 +39,6 @@ async def prepare_for(
 
     Doesn't send the operation. Prints a notice about hosts that the operation will skip.
     """
-    from agent.views.fleet.meshes import MeshRow
-    from agent.views.fleet.node_row import NodeRow
-    from tui.ops.prepare import FleetView, HostChoice, prepare, read_details
-
     # Targets can share a connection. Query each connection only once.
     clients = {id(target.client): target.client for target in targets}.values()
     nodes = [row for client in clients for row in await resolver.rows(client)]
@@ -59,9 +65,6 @@ async def confirm_mesh_operation(
     """Prompts for confirmation of an operation on alerts or jobs, if needed. Raises Fail if the user declines."""
     if not needs_confirmation(scope):
         return
-    from tui.cli.mesh_choice import mesh_choices
-    from tui.ops.prepare import Details, FleetView, HostChoice, prepare
-
     view = FleetView({}, has_several_meshes=bool(scope.mesh or mesh_choices(scope)))
     forecast = prepare(operation, view, Details(), HostChoice()).forecast
     await confirm(scope, operation.verb, [receiver], forecast, operation.verb.replace("_", " "), question)
@@ -79,7 +82,6 @@ async def confirm_command(
     """Prompts for confirmation of a `run` or `copy`, if needed. Raises Fail if the user declines."""
     if not selection.targets or not needs_confirmation(scope):
         return
-    from tui.ops.prepare import CommandOperation  # late: a script shouldn't wait for these imports
 
     targets = selection.targets
     operation = CommandOperation(verb, [each.id for each in targets], summary, in_turn)
@@ -98,8 +100,6 @@ def show_forecast(
 
     With --json, prints one result row per target, with the predicted effect in `blast`.
     """
-    from tui.ops.prepare.confirmations import forecast_lines
-
     if scope.json:
         effects = dict(forecast.lines)
         target_rows = [
@@ -133,8 +133,5 @@ async def confirm(
 
     For a risky operation, the user must type the number of targets. `command` replaces `verb` in the error message.
     """
-    from tui.keys.signers import choose_signer
-    from tui.ops.prepare.confirmations import forecast_confirmation
-
     signer = await choose_signer(await scope.signer(), targets[0].client, targets[0].id, verb)
     require_yes(forecast_confirmation(command or verb, question, forecast, signer.fingerprint))

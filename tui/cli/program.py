@@ -1,7 +1,5 @@
 """The top-level `qd` command: lists the subcommands, and dispatches to them."""
 
-from __future__ import annotations
-
 import importlib
 import sys
 from collections.abc import Sequence
@@ -9,11 +7,15 @@ from pathlib import Path
 from typing import Any
 
 import click
+lazy from click.shell_completion import CompletionItem
 
 from agent.system.runtime.log_setup import enable_verbose_log
 from tui.cli import LEADING_OPTIONS, VERBOSE_FLAGS
 from tui.cli.run_command import run_command
 from tui.exit_codes import USAGE, Fail
+lazy from agent.system.install.build_id import version_line
+lazy from agent.views.registry import VIEW_ALIASES, VIEWS
+lazy from tui.cli.guesses import COMMAND_HINTS, hint_for_word
 
 COMMANDS: dict[str, tuple[str, str]] = {
     "ack": (".alerting.alerts:ack", "Acknowledge alerts to stop their reminders."),
@@ -204,8 +206,6 @@ class Program(click.Group):
         _write_commands(formatter, EVERYDAY)
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[Any]:
-        from click.shell_completion import CompletionItem
-
         words = {name: text for name, (_, text) in COMMANDS.items()}
         words |= {name: "Open the console on this view." for name in view_names() if name not in words}
         items = [
@@ -217,8 +217,6 @@ class Program(click.Group):
 
 
 def _unknown_command_error(word: str) -> Fail:
-    from tui.cli.guesses import hint_for_word
-
     return Fail(USAGE, f"{word}: no such command or view; {hint_for_word(word, {*COMMANDS, *view_names()})}")
 
 
@@ -272,17 +270,12 @@ def is_view_alias(word: str) -> bool:
 
     For example, `log` is the start of a command name, so it is treated as a mistyped command.
     """
-    from agent.views.registry import VIEW_ALIASES
-    from tui.cli.guesses import COMMAND_HINTS
-
     is_command = word in (*ALIASES, *COMMAND_HINTS) or any(name.startswith(word) for name in COMMANDS)
     return word in VIEW_ALIASES and not is_command
 
 
 def view_names() -> list[str]:
     """Returns the names of the console's views. A command with the same name takes precedence."""
-    from agent.views.registry import VIEWS
-
     return list(VIEWS)
 
 
@@ -327,8 +320,6 @@ def _enable_verbose(ctx: click.Context, param: click.Parameter, value: bool) -> 
 
 def _print_version(ctx: click.Context, param: click.Parameter, value: bool) -> None:
     if value and not ctx.resilient_parsing:
-        from agent.system.install.build_id import version_line
-
         click.echo(version_line())
         ctx.exit()
 

@@ -1,19 +1,14 @@
 """The declaration of a list command's arguments, and the selection of hosts and rows that results from them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any
 
 from tui.cli.common import print_json, print_text
 from tui.ops.scope import Scope, print_notice
+lazy from agent.protocol.lists.list_spec import AnyRow
 
-if TYPE_CHECKING:
-    from agent.protocol.lists.list_spec import AnyRow
-
-Row = TypeVar("Row", bound="AnyRow")
-HostsOf = Callable[[Mapping[str, Any]], Iterable[object] | None]
+type HostsOf = Callable[[Mapping[str, Any]], Iterable[object] | None]
 """Returns the ids or names of the hosts that a row belongs to, or None for a row that concerns its whole mesh."""
 
 
@@ -58,7 +53,7 @@ class RowSelection:
     def is_filtered(self) -> bool:
         return bool(self.tests)
 
-    def keep(self, rows: Iterable[Row]) -> list[Row]:
+    def keep[Row: AnyRow](self, rows: Iterable[Row]) -> list[Row]:
         """Returns the selected rows, in their order."""
         return [row for row in rows if self._selects(row)]
 

@@ -1,7 +1,5 @@
 """Runs a click command, and converts any error to a one-line message and an exit status."""
 
-from __future__ import annotations
-
 import logging
 import os
 import sys
@@ -14,6 +12,12 @@ from agent.system.runtime.log_setup import discard_logs_by_default
 from discovery.errors import QuarterdeckError, Refused
 from tui.exit_codes import FAILED, USAGE, error_line, status_of, text_of
 from tui.prompts import ask_yes
+lazy from agent.protocol.restrictions import RESTRICTIONS
+lazy from agent.system.home.hanging import Hanging
+lazy from agent.text.masking import mask_message
+lazy from tui.cli.common import on_terminal, run_async
+lazy from tui.cli.guesses import hint_for_phrase
+lazy from tui.client.local.spawner import restart_hanging
 
 logger = logging.getLogger(__name__)
 
@@ -36,7 +40,7 @@ def run_command(entry: click.Command, args: list[str], prog_name: str, command: 
         return _print_error(text, USAGE, command)
     except click.ClickException as error:
         return _print_error(f"{name}: {error.format_message()}", FAILED, command)
-    except (click.Abort, KeyboardInterrupt):
+    except click.Abort, KeyboardInterrupt:
         return INTERRUPTED
     except QuarterdeckError as error:
         status = _report_command_error(error, args, command)
@@ -56,8 +60,6 @@ def run_command(entry: click.Command, args: list[str], prog_name: str, command: 
 
 
 def _report_command_error(error: QuarterdeckError, args: list[str], command: str | None) -> int:
-    from agent.protocol.restrictions import RESTRICTIONS  # late: `qd --help` doesn't need it
-
     status = status_of(error)
     # These refusals share their exit status with other errors, so scripts need the code to tell them apart.
     code = error.code if isinstance(error, Refused) and error.code in (*RESTRICTIONS, "old_build") else None
@@ -66,8 +68,6 @@ def _report_command_error(error: QuarterdeckError, args: list[str], command: str
 
 
 def _report_bug(error: Exception, command: str | None) -> int:
-    from agent.text.masking import mask_message  # late: only a bug needs it
-
     logger.error("%s failed", command or "qd", exc_info=error)
     summary = f"{command or 'qd'}: unexpected {type(error).__name__}: {mask_message(str(error))}"
     return _print_error(
@@ -82,25 +82,19 @@ def _wrong_guess_message(args: list[str]) -> str | None:
 
     Call it only after the command has failed, because a node could be named `add`.
     """
-    from tui.cli.guesses import hint_for_phrase
-
     hint = hint_for_phrase(args)
     return hint and f"{' '.join(args[:2])}: no such command; {hint}"
 
 
 def _offer_restart(cause: QuarterdeckError) -> bool:
     """Offers to restart a hung local node if that caused the error. Returns True if the node was restarted."""
-    from agent.system.home.hanging import Hanging
-    from tui.cli.common import on_terminal, run_async
-    from tui.client.local.spawner import restart_hanging
-
     if not isinstance(cause, Hanging) or not on_terminal():
         return False
     try:
         if not ask_yes("terminate the process and restart it?"):
             return False
         run_async(restart_hanging(cause.home, cause.entry))
-    except (click.Abort, KeyboardInterrupt):
+    except click.Abort, KeyboardInterrupt:
         return False
     except QuarterdeckError as restart_error:
         _print_error(str(restart_error), status_of(restart_error), None)

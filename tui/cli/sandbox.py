@@ -4,8 +4,6 @@ Permissions are checked elsewhere, for each view and operation. The sandbox is d
 binding in the console must not give an ssh user a shell.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import resource

@@ -1,11 +1,9 @@
 """The shared steps of commands that send operations: confirm, sign and send, wait for the effect, and report."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import click
 
@@ -16,10 +14,11 @@ from tui.exit_codes import FAILED, OK, TIMED_OUT, USAGE, Fail, error_line
 from tui.ops.op_result import RESULT_KEYS, OpResult, exit_status, failure_line
 from tui.ops.scope import Scope, print_notice
 from tui.prompts import Confirmation, ask_text, ask_yes, dialogue
-
-if TYPE_CHECKING:
-    from tui.keys.signers import Fields
-    from tui.ops.sender import Target
+lazy from agent.protocol.ops.message import VERBS
+lazy from agent.protocol.ops.op_args import REASON_MAX
+lazy from tui.cli.text_table import result_line
+lazy from tui.keys.signers import Fields
+lazy from tui.ops.sender import MAX_CONCURRENT_OPS, OpSender, Target
 
 SKEW_WARNING_MS = 30_000
 
@@ -38,8 +37,6 @@ reason_option = click.option(
 
 def reason_field(verb: str, reason: str | None) -> dict[str, object]:
     """Validates the value of `--reason`, and returns it as `{"reason": ...}`, or `{}` if it wasn't given."""
-    from agent.protocol.ops.op_args import REASON_MAX
-
     if reason is None:
         return {}
     if not 0 < len(reason) <= REASON_MAX or not reason.isprintable():
@@ -69,9 +66,6 @@ async def send_op(
 
     If `question` is set, an interactive user must confirm it first.
     """
-    from agent.protocol.ops.message import VERBS
-    from tui.ops.sender import MAX_CONCURRENT_OPS, OpSender
-
     if not ops:
         return []
     if question and needs_confirmation(scope):
@@ -158,8 +152,6 @@ def printed_row(result: Mapping[str, object]) -> dict[str, object]:
 
 def print_result(scope: Scope, verb: str, result: OpResult) -> None:
     """Prints a target's result: a success on stdout, or a failure on stderr."""
-    from tui.cli.text_table import result_line
-
     warn_of_clock_skew(result["target"], result["skew_ms"])
     wait = result.get("wait")
     if wait is not None and result.get("well") is False:

@@ -5,12 +5,21 @@ permissions of the key that logged in. Operations, and other hosts' logs and pro
 for signing, forwarded with `ssh -A`.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 
 from agent.system.runtime.startup_interrupt import StartupInterrupt
+lazy from agent.protocol.api.nodes import HELLO
+lazy from agent.system.home import Home
+lazy from discovery.links import Login, agent_keys, link_over_socket
+lazy from discovery.rpc import Empty
+lazy from tui.cli.commands.interactive.console import LazySigner
+lazy from tui.cli.commands.interactive.plain import run_prompt_loop, supports_full_screen
+lazy from tui.client import attach
+lazy from tui.client.client import Client
+lazy from tui.client.dial.ticket_signer import TicketSigner
+lazy from tui.console.app import QuarterdeckApp
+lazy from tui.console.options import ConsoleOptions
 
 with StartupInterrupt():
     import asyncio
@@ -19,7 +28,6 @@ with StartupInterrupt():
     import socket
     import termios
     from collections.abc import Sequence
-    from typing import TYPE_CHECKING
 
     import click
     import msgspec
@@ -35,8 +43,6 @@ with StartupInterrupt():
     from tui.exit_codes import NOT_AUTHORISED, USAGE
     from tui.ops.scope import Scope, print_notice
 
-if TYPE_CHECKING:
-    from tui.client.client import Client
 
 REQUEST_MAX_BYTES = 64 * 1024
 RESPONSE_TIMEOUT_S = 10.0
@@ -78,13 +84,6 @@ class ParentAgentLink:
 
     async def client(self) -> Client:
         """Opens a connection to the parent agent. Raises Unreachable if the agent has stopped or refuses it."""
-        from agent.protocol.api.nodes import HELLO
-        from agent.system.home import Home
-        from discovery.links import Login, link_over_socket
-        from discovery.rpc import Empty
-        from tui.client.client import Client
-        from tui.client.dial.ticket_signer import TicketSigner
-
         sock = await asyncio.to_thread(self._request_socket)
         login = Login("member", None, None, "", None, "")
         link = await link_over_socket(sock, login, ("127.0.0.1", 0), dialled=True)
@@ -118,12 +117,9 @@ def main() -> int:
     request = msgspec.json.decode(control.recv(REQUEST_MAX_BYTES))
     if os.isatty(0):
         fcntl.ioctl(0, termios.TIOCSCTTY, 0)
-    # Import before entering the sandbox: loading the SSH library runs a program to locate a shared library.
-    from tui.client import attach
-
+    # This loads the SSH library before the sandbox, which would stop its search for a shared library.
+    attach.ssh_session_client = ParentAgentLink(control).client
     confine(request["private"], filter(None, [os.environ.get("SSH_AUTH_SOCK")]))
-    agent_link = ParentAgentLink(control)
-    attach.ssh_session_client = agent_link.client
     return serve(request["words"] or "")
 
 
@@ -176,8 +172,6 @@ def run(words: Sequence[str]) -> int:
 @scoped("read_only", "plain", reach=("mesh",))
 def console(scope: Scope, view: tuple[str, ...]) -> int:
     """Runs the console on VIEW."""
-    from tui.cli.commands.interactive.plain import run_prompt_loop, supports_full_screen
-
     locator = " ".join(view)
     if scope.options["plain"] or not supports_full_screen():
         return run_prompt_loop(scope, locator, run)
@@ -185,12 +179,6 @@ def console(scope: Scope, view: tuple[str, ...]) -> int:
 
 
 async def _console(scope: Scope, locator: str) -> int:
-    from discovery.links import agent_keys
-    from tui.cli.commands.interactive.console import LazySigner
-    from tui.client import attach
-    from tui.console.app import QuarterdeckApp
-    from tui.console.options import ConsoleOptions
-
     assert attach.ssh_session_client is not None
     keys = await agent_keys()
     signer = LazySigner(scope.home, None)

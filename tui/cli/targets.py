@@ -4,15 +4,15 @@ For a command that makes changes, a filter covers only one mesh, and skips conso
 named.
 """
 
-from __future__ import annotations
+from __future__ import annotations  # noqa: TID251
 
 import logging
 import socket
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 import click
+import msgspec
 
 from agent.protocol.lists.nodes import ListedNode
 from agent.protocol.restrictions import Effect, allows
@@ -27,12 +27,14 @@ from tui.client.workstations import may_be_workstation
 from tui.exit_codes import UNREACHABLE, USAGE, Fail, error_line, status_of, text_of
 from tui.ops.op_result import blank_result
 from tui.ops.scope import print_notice
-
-if TYPE_CHECKING:
-    from agent.views.filters.locator import Locator
-    from agent.views.fleet.node_row import NodeRow
-    from tui.client.client import Client
-    from tui.ops.sender import Target, TargetResolver
+lazy from agent.views.filters.locator import Locator
+lazy from agent.views.fleet.node_row import NodeRow
+lazy from agent.views.registry import VIEWS, LocatorError, parse_locator
+lazy from tui.cli.host_filters import refuse_unknown_exclusions
+lazy from tui.client.client import Client
+lazy from tui.model.user_input.did_you_mean import suggest_correction
+lazy from tui.ops.prepare.left_out import describe_offline, describe_read_only
+lazy from tui.ops.sender import Target, TargetResolver, target_of
 
 logger = logging.getLogger(__name__)
 
@@ -43,8 +45,7 @@ HINT_NAMES_MAX = 5
 """Maximum number of node names that a hint lists."""
 
 
-@dataclass(frozen=True)
-class Selection:
+class Selection(msgspec.Struct, frozen=True):
     """The nodes that a command's arguments select, and the names that couldn't be resolved."""
 
     targets: list[Target]
@@ -69,7 +70,7 @@ def _is_ipv6(word: str) -> bool:
     """Returns True for an IPv6 address, with or without a `user@` prefix."""
     try:
         socket.inet_pton(socket.AF_INET6, word.rpartition("@")[2].partition("%")[0])
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
     return True
 
@@ -178,8 +179,6 @@ def _skip_restricted(
     skipped = (target for target in matches if target.id not in kept_ids)
     read_only = [target.name for target in skipped if target.row and target.row.read_only]
     if read_only:
-        from tui.ops.prepare.left_out import describe_read_only  # late: most scripts never need that package
-
         print_notice(f"{verb}: {describe_read_only(read_only)}")
     return kept
 
@@ -205,8 +204,6 @@ async def _check_selection(
 
     Raises Fail if no node is selected, or if a command that makes changes (`acts`) excludes an unknown host.
     """
-    from tui.cli.host_filters import refuse_unknown_exclusions
-
     if not selection.targets and not selection.missed:
         raise Fail(
             USAGE, f"{verb} {' '.join(words)}: no node is selected; {candidates.no_match_hint(locator)}"
@@ -260,8 +257,6 @@ async def means_all_hosts(resolver: TargetResolver, verb: str, mesh: str | None,
 
 
 def _parse_filter(verb: str, terms: Sequence[str]) -> Locator:
-    from agent.views.registry import VIEWS, LocatorError, parse_locator
-
     try:
         locator = parse_locator(" ".join(["fleet", *terms]))
         VIEWS["fleet"].select_rows((), locator)
@@ -290,15 +285,11 @@ class _Candidates:
     def offline_notice(self) -> str:
         if not self.offline:
             return ""
-        from tui.ops.prepare.left_out import describe_offline  # late: most scripts never need that package
 
         return describe_offline(target.name for target in self.offline)
 
     def no_match_hint(self, locator: Locator) -> str:
         """Returns the most specific explanation of why the filter selected no node."""
-        from agent.views.registry import VIEWS
-        from tui.model.user_input.did_you_mean import suggest_correction
-
         rows = [target.row for target in self.targets if target.row is not None]
         return (
             self.offline_notice()
@@ -324,8 +315,6 @@ async def _find_candidates(
     A match is excluded if it is offline, in a mesh that isn't searched, or, with `hosts_only`, a console or
     workstation. `named_ids` are the nodes that the user also selected by name.
     """
-    from tui.ops.sender import target_of
-
     client = await resolver.client_for_mesh(locator.mesh)
     named_mesh = locator.mesh or mesh
     if named_mesh is not None:
@@ -357,8 +346,6 @@ async def _dropped_hosts(
 
     Filters select only members, and that list drops a host some time after it has gone offline.
     """
-    from tui.ops.sender import target_of
-
     member_ids = {row.id for row in members}
     known = await list_all_nodes(client, meshes[0] if len(meshes) == 1 else None)
     dropped = [row for row in known if row.away and row.mesh in meshes and row.id not in member_ids]
@@ -401,8 +388,6 @@ def _selectable_rows(rows: Sequence[ListedNode], locator: Locator, hosts_only: b
 
 
 def _matching(nodes: Sequence[ListedNode], locator: Locator) -> list[NodeRow]:
-    from agent.views.registry import VIEWS
-
     return VIEWS["fleet"].select_rows(nodes, locator)
 
 

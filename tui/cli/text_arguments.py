@@ -1,7 +1,5 @@
 """Rejects arguments that are not valid UTF-8, because nodes accept only text. Local file names are exempt."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 

@@ -1,12 +1,9 @@
 """Formats rows as aligned text tables. Control characters from remote hosts are removed before widths are measured."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Iterable, Sequence
 from contextvars import ContextVar
-from typing import TYPE_CHECKING
 
 import click
 
@@ -18,17 +15,22 @@ from agent.views.events.node_causes import plain_reason
 from discovery.lifecycle import CauseCode
 from discovery.text import clean
 from tui.cli.common import is_terminal
-
-if TYPE_CHECKING:
-    from agent.protocol.api.events import Event
-    from agent.protocol.api.lists import Row
-    from agent.protocol.api.meshes import MeshInfo
-    from agent.protocol.lists.list_spec import AnyRow
-    from agent.views.fleet.node_row import NodeRow
-    from agent.views.tables.table import Column
-    from agent.views.tables.view_spec import T, ViewSpec
-    from tui.ops.op_result import OpResult
-
+lazy from agent.protocol.api.events import Event
+lazy from agent.protocol.api.lists import Row
+lazy from agent.protocol.api.meshes import MeshInfo
+lazy from agent.protocol.lists.list_spec import AnyRow
+lazy from agent.text.formatting import elapsed
+lazy from agent.views.drawing.spans import line_text
+lazy from agent.views.events.event_columns import event_sign
+lazy from agent.views.events.event_rows import EventRow
+lazy from agent.views.filters.locator import Locator
+lazy from agent.views.fleet.mesh_columns import MESHES_VIEW
+lazy from agent.views.fleet.node_row import NodeRow
+lazy from agent.views.registry import LIST_VIEWS
+lazy from agent.views.tables.table import CellContext, Column
+lazy from agent.views.tables.view_spec import ViewRow, ViewSpec
+lazy from tui.cli.node_columns import piped_columns, terminal_columns
+lazy from tui.ops.op_result import OpResult
 
 PAGE_CELLS = 100
 """Width of the output of `qd node` in columns, regardless of the terminal's width."""
@@ -83,9 +85,6 @@ def nodes_table(rows: Sequence[Row], own_id: str | None = None, show_all: bool =
 
     Unless `show_all` is set, terminal output includes consoles and workstations only for meshes without a host.
     """
-    from agent.views.fleet.node_row import NodeRow
-    from tui.cli.node_columns import piped_columns, terminal_columns
-
     nodes = sorted(
         (NodeRow(row, 0.0) for row in rows),
         key=lambda node: (not node.is_host, node.mesh, node.rank, node.name),
@@ -199,9 +198,6 @@ def events_lines(events: Iterable[Event]) -> str:
 
 def event_line(event: Event) -> str:
     """Formats an event as its symbol, time, node and description. Piped output also has the event kind, for scripts."""
-    from agent.views.events.event_columns import event_sign
-    from agent.views.events.event_rows import EventRow
-
     row = EventRow(event, 0)
     prefix = f"{event_sign(row, UNICODE)} {printed_time(row.at_ms)}"
     description = (row.story,) if is_terminal(sys.stdout) else (row.sentence, f"[{row.fields.kind}]")
@@ -210,8 +206,6 @@ def event_line(event: Event) -> str:
 
 def meshes_table(rows: Sequence[MeshInfo]) -> str:
     """Formats the table of `qd meshes`. Meshes with problems come first, with an explanation below their rows."""
-    from agent.views.fleet.mesh_columns import MESHES_VIEW
-
     items, lines = _render_view(MESHES_VIEW, rows)
     if not items:
         return "no meshes"
@@ -230,10 +224,6 @@ def list_table(name: str, rows: Sequence[AnyRow], with_mesh: bool | None = None)
 
     If the list's view has details, each row gets a status symbol in front and its detail on the next line.
     """
-    from agent.views.drawing.spans import line_text
-    from agent.views.registry import LIST_VIEWS
-    from agent.views.tables.table import CellContext
-
     view = LIST_VIEWS[name]
     items, lines = _render_view(view, rows, view.printed, with_mesh)
     if not items:
@@ -249,7 +239,7 @@ def list_table(name: str, rows: Sequence[AnyRow], with_mesh: bool | None = None)
     return "\n".join(out)
 
 
-def _adjust_mesh_column(
+def _adjust_mesh_column[T: ViewRow](
     view: ViewSpec[T], columns: list[Column[T]], with_mesh: bool | None
 ) -> list[Column[T]]:
     """Adds MESH as the second column if `with_mesh` is True, and removes it if False."""
@@ -261,7 +251,7 @@ def _adjust_mesh_column(
     return columns
 
 
-def _render_view(
+def _render_view[T: ViewRow](
     view: ViewSpec[T],
     rows: Sequence[AnyRow],
     printed: Sequence[Column[T]] = (),
@@ -271,8 +261,6 @@ def _render_view(
 
     If `printed` columns are given, the rows keep their order. Otherwise the view's columns and sort order are used.
     """
-    from agent.views.filters.locator import Locator
-
     items = view.items(rows, 0.0) if printed else view.select_rows(rows, Locator(view.name))
     columns = list(printed or view.shown_columns(items))
     columns = _adjust_mesh_column(view, columns, with_mesh)
@@ -283,8 +271,6 @@ def _render_view(
 
 def result_line(row: OpResult) -> str:
     """Describes the result of one op in a sentence: verb, target, outcome, reason, and duration."""
-    from agent.text.formatting import elapsed
-
     phrases = [clean(row.get("result")) or UNKNOWN]
     took_ms = finite_number(row.get("took_ms"))
     duration = "" if took_ms is None else elapsed(took_ms)

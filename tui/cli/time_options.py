@@ -1,22 +1,18 @@
 """The --since and --until options, which accept an absolute time or an age such as `40m`."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
 from tui.exit_codes import USAGE, Fail
 from tui.model.user_input.time_input import TIME_FORMS, parse_time_ms
 
-F = TypeVar("F", bound=Callable[..., Any])
-
 TIME_HELP = 'TIME is a time such as 12:03 or "2026-01-31 08:30", or an age such as 40m.'
 
 
-def time_option(name: str, about: str, default: str | None = None) -> Callable[[F], F]:
+def time_option[F: Callable[..., Any]](name: str, about: str, default: str | None = None) -> Callable[[F], F]:
     """Returns a click option that parses a time to Unix milliseconds by the local clock. Its value is None if omitted.
 
     `default` is only text for the help, and is not applied.

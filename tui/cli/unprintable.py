@@ -1,7 +1,5 @@
 """Prevents encoding errors when the terminal can't display some characters."""
 
-from __future__ import annotations
-
 import codecs
 import io
 import sys

@@ -1,21 +1,16 @@
 """Lists the nodes of a mesh, including missing nodes: those that are offline, but still expected to return."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncGenerator
 from contextvars import ContextVar
-from typing import TYPE_CHECKING
 
 from agent.protocol.api.lists import Row
 from agent.protocol.api.nodes import NODES, RESOLVE, NodesRequest, NodesResponse, ResolvedNode, ResolveRequest
 from agent.protocol.api.watch import WATCH, WatchFrame, WatchRequest
 from agent.protocol.lists.nodes import ListedNode
 from discovery.errors import Unreachable
-
-if TYPE_CHECKING:
-    from tui.client.client import Client
+lazy from tui.client.client import Client
 
 EVENTS = 200
 """Default number of past events that a `watch` stream starts with."""
@@ -41,7 +36,7 @@ async def list_all_nodes(client: Client, mesh: str | None = None) -> list[Listed
     return [ListedNode.decode(row) for row in response["rows"]]
 
 
-async def watch(client: Client, mesh: str | None, events: int = EVENTS) -> AsyncGenerator[WatchFrame, None]:
+async def watch(client: Client, mesh: str | None, events: int = EVENTS) -> AsyncGenerator[WatchFrame]:
     """Yields live updates of the node table, like `Client.watch`, but including missing (offline) nodes."""
     request = WatchRequest(mesh=mesh, events=events, all=True)
     async with contextlib.aclosing(client.stream(WATCH, request)) as frames:
@@ -54,7 +49,7 @@ async def first_frame(client: Client) -> WatchFrame:
     try:
         async with asyncio.timeout(FIRST_FRAME_TIMEOUT_S), contextlib.aclosing(watch(client, None)) as frames:
             return await anext(frames)
-    except (TimeoutError, StopAsyncIteration):
+    except TimeoutError, StopAsyncIteration:
         raise Unreachable(f"{client.name} sends no data") from None
 
 

@@ -1,7 +1,5 @@
 """Selects the agent that a command or a console uses, and connects to it."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import re
@@ -24,6 +22,9 @@ from tui.client.meshes.mesh_dialer import MeshDialer
 from tui.client.meshes.multi_mesh import MultiMeshClient
 from tui.keys.known_agents import KnownAgents
 from tui.keys.known_hosts import KnownHosts
+lazy from agent.system.home.other_agents import starting_agent
+lazy from tui.client.dial.any_host import HostsUnreachable, attach_any
+lazy from tui.client.dial.mesh_relay import MeshRelay
 
 logger = logging.getLogger(__name__)
 
@@ -63,8 +64,6 @@ async def attach(
         return [entry.host_port for entry in entries or ()]
 
     def is_agent_starting() -> bool:
-        from agent.system.home.other_agents import starting_agent  # late: imports psutil
-
         return starting_agent(home) is not None
 
     chooser = AgentChooser(home, operator_key, print_line)
@@ -147,9 +146,6 @@ async def _attach_known_host(chooser: AgentChooser, via: str) -> Client | None:
 
     Returns None if nothing matches, or if the host doesn't respond and a local agent may know a newer address for it.
     """
-    from tui.client.dial.any_host import HostsUnreachable, attach_any
-    from tui.client.dial.mesh_relay import MeshRelay
-
     home = chooser.home
     matches = [host for host in KnownHosts(home).all() if host.listed and via in (host.name, host.id)]
     if len(matches) != 1:
@@ -185,8 +181,6 @@ async def _attach_resolved_node(chooser: AgentChooser, via: str) -> Client:
             await default_client.verify_agent(chooser.print_line)
 
     if known_host is not None and not local_agents(home):
-        from tui.client.dial.any_host import attach_any
-
         advice = BEHIND_NAT if known_host.behind_nat else ""
         return await attach_any(home, [known_host], chooser.operator_key, advice=advice, origin=Origin.NAMED)
     addr = parse_address(home, row.addr)

@@ -4,13 +4,11 @@ All results reflect that agent's view of the mesh. `Client.hello` identifies the
 call import their declarations on first use, to keep the start of `qd` fast.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator, Sequence
-from typing import TYPE_CHECKING, Self, TypeVar, cast
+from typing import Self, cast
 
 import msgspec
 
@@ -30,7 +28,7 @@ from agent.protocol.api.nodes import (
 from agent.protocol.api.operations import CHALLENGE, OP, Challenge, OpRequest, OpResponse, TargetRequest
 from agent.protocol.api.watch import WATCH, WatchFrame, WatchRequest
 from agent.protocol.lists.chains import CHAINS
-from agent.protocol.lists.list_spec import ListSpec, R, Row
+from agent.protocol.lists.list_spec import Listed, ListSpec, Row
 from agent.protocol.lists.listing import Listing, Query
 from agent.protocol.lists.nodes import ListedNode
 from agent.protocol.lists.services import SERVICES
@@ -39,27 +37,39 @@ from agent.system.home import RunEntry
 from discovery.errors import QuarterdeckError, Refused, RemoteError, Unreachable
 from discovery.identity import Identity, id_text
 from discovery.links import Link, dial
-from discovery.rpc import Declaration, Empty, Method, Request, Response, StreamMethod
+from discovery.rpc import Declaration, Empty, Method, StreamMethod
 from discovery.versions import is_too_old, other_version
+lazy from agent.chain.admin.access_set import AccessSet
+lazy from agent.protocol.api.artifacts import ARTIFACT, Artifact, ArtifactRequest
+lazy from agent.protocol.api.audit import AUDIT, AuditLog, AuditRecord, AuditRequest
+lazy from agent.protocol.api.commands import SELF_TEST
+lazy from agent.protocol.api.doctor import DOCTOR, DoctorCheck
+lazy from agent.protocol.api.history import HISTORY, History, HistoryQuery
+lazy from agent.protocol.api.logs import (
+    DAEMON_LOG,
+    NO_GUEST_LOG,
+    SERVICE_LOG,
+    SERVICE_NAMED,
+    DaemonLogRequest,
+    LogFilter,
+    LogMessage,
+    SentLine,
+    ServiceLogRequest,
+    ServiceNamedRequest,
+)
+lazy from agent.protocol.api.node_page import LAST, NODE, LastRequest, NodePage, NodeRequest
+lazy from agent.protocol.api.past import PAST, PastFrame, PastRequest
+lazy from agent.protocol.api.reach import REACH, ReachRequest, ReachRow
+lazy from agent.protocol.api.search import SEARCH, SearchRequest, SearchResponse
+lazy from agent.protocol.api.specs import SPEC_TEXT, SpecTextRequest
+lazy from agent.protocol.api.user_chains import TAIL, ChainRecord, TailRequest
+lazy from agent.protocol.self_test_result import SelfTestResult
+lazy from tui.model.user_input.did_you_mean import suggest, suggest_node
 
 logger = logging.getLogger(__name__)
 
-if TYPE_CHECKING:
-    from agent.chain.admin.access_set import AccessSet
-    from agent.protocol.api.artifacts import Artifact
-    from agent.protocol.api.audit import AuditLog, AuditRecord
-    from agent.protocol.api.doctor import DoctorCheck
-    from agent.protocol.api.history import History
-    from agent.protocol.api.logs import LogFilter, LogMessage, SentLine
-    from agent.protocol.api.node_page import NodePage
-    from agent.protocol.api.past import PastFrame
-    from agent.protocol.api.reach import ReachRow
-    from agent.protocol.api.search import SearchRequest, SearchResponse
-    from agent.protocol.api.user_chains import ChainRecord
-    from agent.protocol.self_test_result import SelfTestResult
 
-T = TypeVar("T")
-PrintLine = Callable[[str], None]
+type PrintLine = Callable[[str], None]
 """Callback that shows a one-line notice to the user."""
 
 CALL_TIMEOUT_S = 10.0
@@ -147,7 +157,7 @@ class Client:
         """
         return None
 
-    async def fetch_progressively(
+    async def fetch_progressively[R: Listed](
         self, spec: ListSpec[R], query: Query, on_partial: Callable[[Listing[R]], None] | None
     ) -> Listing[R]:
         """Fetches a list like `fetch`.
@@ -196,7 +206,7 @@ class Client:
     def closed(self) -> bool:
         return self.link.closed
 
-    async def call(
+    async def call[Request, Response](
         self,
         method: Method[Request, Response],
         request: Request,
@@ -204,7 +214,9 @@ class Client:
     ) -> Response:
         return await self.link.call(method, await self.with_ticket(method, request), timeout_s)
 
-    async def with_ticket(self, method: Declaration[Request, Response], request: Request) -> Request:
+    async def with_ticket[Request, Response](
+        self, method: Declaration[Request, Response], request: Request
+    ) -> Request:
         """Adds the operator's ticket (a signed proof of their role) to a request that needs one.
 
         Signing may wait for the operator to touch a hardware key.
@@ -213,7 +225,7 @@ class Client:
             return request
         return cast(Request, await self.add_ticket(method.name, request))
 
-    async def ask(self, method: Method[Request, Response], request: Request) -> Response:
+    async def ask[Request, Response](self, method: Method[Request, Response], request: Request) -> Response:
         """Calls an RPC method like `call`. Raises Refused `old_build` if the agent lacks the method."""
         with self._reporting_other_version():
             return await self.call(method, request)
@@ -241,8 +253,6 @@ class Client:
 
         For a dead node, pass `whole_report` to get all its last processes and log lines. That may need a touch of the key.
         """
-        from agent.protocol.api.node_page import NODE, NodeRequest
-
         return await self.ask(NODE, NodeRequest(id=node, whole_report=whole_report))
 
     async def last(self, name: str, mesh: str | None = None, *, whole_report: bool = False) -> NodePage:
@@ -250,8 +260,6 @@ class Client:
 
         They come from other nodes' copies of the dead node's log. Raises Refused `gone` or `unknown`.
         """
-        from agent.protocol.api.node_page import LAST, LastRequest
-
         return await self.ask(LAST, LastRequest(name=name, mesh=mesh, whole_report=whole_report))
 
     async def events(self, limit: int, node: str | None = None) -> list[Event]:
@@ -260,7 +268,7 @@ class Client:
         parts = await self.parts(EVENTS, EventsRequest(limit=limit, node=node))
         return [event for part in parts for event in _rows(part.get("events"))]
 
-    async def fetch(self, spec: ListSpec[R], query: Query | None = None) -> Listing[R]:
+    async def fetch[R: Listed](self, spec: ListSpec[R], query: Query | None = None) -> Listing[R]:
         """Returns the decoded rows of the list that `spec` declares (such as disks), and which nodes didn't respond.
 
         Raises Refused `unknown_mesh` if the agent can't query the mesh.
@@ -281,7 +289,7 @@ class Client:
             rows = [row for row in rows if row.get("node_id") in query.nodes]
         return listing.with_rows(spec.decode(spec.complete({**row_defaults, **row}) for row in rows))
 
-    async def _request_list(self, spec: ListSpec[R], query: Query) -> list[ListResponse]:
+    async def _request_list[R: Listed](self, spec: ListSpec[R], query: Query) -> list[ListResponse]:
         """Requests a list from the agent, and returns the response as chunks that each have the key `rows`."""
         if spec.single_key:  # this list comes in one message, with its rows under a key of its own
             response = await self.ask(spec.method, query)
@@ -299,8 +307,6 @@ class Client:
 
         Returns `name` unchanged if the lookup fails.
         """
-        from agent.protocol.api.logs import SERVICE_NAMED, ServiceNamedRequest
-
         try:
             response = await self.ask(SERVICE_NAMED, ServiceNamedRequest(node=node, name=name))
         except QuarterdeckError as error:
@@ -314,7 +320,7 @@ class Client:
         since_ms: int | None = None,
         mesh: str | None = None,
         nodes: Sequence[str] | None = None,
-    ) -> AsyncGenerator[SearchResponse, None]:
+    ) -> AsyncGenerator[SearchResponse]:
         """Searches for `text` on all live nodes, or on the nodes whose ids are in `nodes`, and yields results as they
         arrive.
 
@@ -327,15 +333,11 @@ class Client:
             async for response in responses:
                 yield response
 
-    def _search(self, request: SearchRequest) -> AsyncGenerator[SearchResponse, None]:
-        from agent.protocol.api.search import SEARCH
-
+    def _search(self, request: SearchRequest) -> AsyncGenerator[SearchResponse]:
         return self.stream(SEARCH, request)
 
     async def reach(self, endpoint: str, nodes: Sequence[str]) -> AsyncIterator[ReachRow]:
         """Makes each of `nodes` probe `endpoint`, and yields one row per node as the results arrive."""
-        from agent.protocol.api.reach import REACH, ReachRequest
-
         async for part in self.stream(REACH, ReachRequest(endpoint=endpoint, nodes=list(nodes))):
             for row in _rows(part.get("rows")):
                 yield row
@@ -345,8 +347,6 @@ class Client:
 
         All three times are on the agent's clock. The metrics of dead nodes come from copies on other nodes.
         """
-        from agent.protocol.api.past import PAST, PastRequest
-
         request = PastRequest(from_ms=from_ms, to_ms=to_ms, now_ms=now_ms, mesh=mesh)
         return self._join_past(await self.parts(PAST, request), Unanswered())
 
@@ -362,8 +362,6 @@ class Client:
 
         Raises Refused `not_held` if no node stores the metrics.
         """
-        from agent.protocol.api.history import HISTORY, HistoryQuery
-
         return await self.ask(HISTORY, HistoryQuery(node, from_ms, to_ms, now_ms, steps))
 
     async def audit(self, mesh: str | None = None, offset: int = 0, with_bytes: bool = False) -> AuditLog:
@@ -372,8 +370,6 @@ class Client:
 
         Raises Refused `unknown_mesh` for another mesh.
         """
-        from agent.protocol.api.audit import AUDIT, AuditRequest
-
         self._check_mesh(mesh)
         rows: list[AuditRecord] = []
         while len(rows) < AUDIT_ROWS_MAX:
@@ -391,8 +387,6 @@ class Client:
 
     async def spec_text(self, op_id: str, mesh: str | None = None) -> str:
         """Returns the text of the spec file that the operation `op_id` applied."""
-        from agent.protocol.api.specs import SPEC_TEXT, SpecTextRequest
-
         self._check_mesh(mesh)
         response = await self.ask(SPEC_TEXT, SpecTextRequest(id=op_id))
         content = response.get("content")
@@ -402,7 +396,7 @@ class Client:
 
     async def daemon_log(
         self, node: str, daemon: str, limit: int, follow: bool = False
-    ) -> AsyncGenerator[SentLine, None]:
+    ) -> AsyncGenerator[SentLine]:
         """Yields the last `limit` log lines of a daemon, unit or container, oldest first.
 
         With `follow`, continues with new lines, and raises Unreachable when the node goes away.
@@ -411,7 +405,7 @@ class Client:
             async for item in lines:
                 yield item
 
-    async def log(self, node: str, daemon: str, query: LogFilter) -> AsyncGenerator[SentLine, None]:
+    async def log(self, node: str, daemon: str, query: LogFilter) -> AsyncGenerator[SentLine]:
         """Yields the log lines of a daemon, unit or container that match `query` (see `LogQuery.params`), oldest
         first."""
         async with contextlib.aclosing(self.log_batches(node, daemon, query)) as batches:
@@ -419,18 +413,8 @@ class Client:
                 for line in batch:
                     yield line
 
-    async def log_batches(
-        self, node: str, daemon: str, query: LogFilter
-    ) -> AsyncGenerator[list[SentLine], None]:
+    async def log_batches(self, node: str, daemon: str, query: LogFilter) -> AsyncGenerator[list[SentLine]]:
         """Like `log`, but yields the lines that arrive together as one list."""
-        from agent.protocol.api.logs import (
-            DAEMON_LOG,
-            NO_GUEST_LOG,
-            SERVICE_LOG,
-            DaemonLogRequest,
-            ServiceLogRequest,
-        )
-
         if daemon.startswith("guest:"):
             raise Refused("unknown", NO_GUEST_LOG)
         query = {**query, "grouped": True}  # many lines per message
@@ -457,14 +441,12 @@ class Client:
                 error = unknown_daemon
             raise await self.with_suggestion(error, daemon, node) from error
 
-    async def tail(self, chain: str, limit: int, follow: bool = False) -> AsyncGenerator[ChainRecord, None]:
+    async def tail(self, chain: str, limit: int, follow: bool = False) -> AsyncGenerator[ChainRecord]:
         """Yields the newest `limit` records of a user-defined chain (a replicated append-only log), oldest first.
 
         With `follow`, continues with new records, and raises Unreachable when the node that stores the chain goes
         away. Raises Refused `not_held` if no node stores the chain.
         """
-        from agent.protocol.api.user_chains import TAIL, TailRequest
-
         try:
             async for item in self.stream(TAIL, TailRequest(chain=chain, limit=limit, follow=follow)):
                 yield item
@@ -473,8 +455,6 @@ class Client:
 
     async def artifact(self, name: str) -> Artifact:
         """Returns the signed operation that uploaded an artifact. Raises Refused `unknown`."""
-        from agent.protocol.api.artifacts import ARTIFACT, ArtifactRequest
-
         try:
             return await self.ask(ARTIFACT, ArtifactRequest(name=name))
         except Refused as error:
@@ -495,7 +475,6 @@ class Client:
         except Refused as error:
             if error.code != "unknown":
                 raise
-            from tui.model.user_input.did_you_mean import suggest_node  # slow to import
 
             hint = suggest_node(text, await self.nodes())
             if not hint:
@@ -523,8 +502,6 @@ class Client:
         return _add_suggestion(error, without_prefix, short_names + full_names)
 
     async def checks(self) -> list[DoctorCheck]:
-        from agent.protocol.api.doctor import DOCTOR
-
         response = await self.ask(DOCTOR, Empty())
         return _rows(response.get("checks"))
 
@@ -533,8 +510,6 @@ class Client:
 
         Only a client that logged in with the agent's local client key may call this.
         """
-        from agent.protocol.api.commands import SELF_TEST
-
         return await self.ask(SELF_TEST, Empty())
 
     async def challenge(self, target: str) -> Challenge:
@@ -564,7 +539,7 @@ class Client:
             request["content"] = content
         return await self.call(OP, request, timeout_s)
 
-    async def follow(self, limit: int = 0, node: str | None = None) -> AsyncGenerator[Event, None]:
+    async def follow(self, limit: int = 0, node: str | None = None) -> AsyncGenerator[Event]:
         """Yields the last `limit` events of `node` (by default of the connected agent), then each new event.
 
         Raises Unreachable when that node goes away.
@@ -583,7 +558,7 @@ class Client:
             problem = f"{self.name} is a node of mesh {self.mesh} and can't answer for {mesh}"
             raise Refused("unknown_mesh", f"{problem}; specify a node of {mesh} with --via")
 
-    async def parts(
+    async def parts[Request, Response](
         self, method: StreamMethod[Request, Response], request: Request, timeout_s: float | None = None
     ) -> list[Response]:
         """Calls a streaming method, and returns all chunks of its response (at least one).
@@ -605,9 +580,9 @@ class Client:
             )
         return parts
 
-    async def stream(
+    async def stream[Request, Response](
         self, method: StreamMethod[Request, Response], request: Request
-    ) -> AsyncGenerator[Response, None]:
+    ) -> AsyncGenerator[Response]:
         """Yields the items of a streaming method. Raises LinkClosed if the agent stops responding."""
         items = self.link.stream(method, await self.with_ticket(method, request))
         watchdog = asyncio.create_task(self._close_when_silent())
@@ -644,8 +619,6 @@ def _lines(message: LogMessage) -> list[SentLine]:
 
 
 def _add_suggestion(error: Refused, requested: str, names: list[str]) -> Refused:
-    from tui.model.user_input.did_you_mean import suggest  # slow to import, and needed only for this error
-
     lowered = requested.lower()
     in_other_case = (name for name in names if name.lower() == lowered and name != lowered)
     similar = next(in_other_case, None) or suggest(requested, names)
@@ -658,7 +631,7 @@ def _invalid_response(sender: str) -> RemoteError:
     return RemoteError(f"{sender} sent an invalid response; is it running a different version?")
 
 
-def _rows(value: list[T] | None) -> list[T]:
+def _rows[T](value: list[T] | None) -> list[T]:
     """Returns the rows of a response. Raises RemoteError unless they are a list of maps."""
     if not isinstance(value, list) or not all(isinstance(row, dict) for row in value):
         raise _invalid_response("the agent")

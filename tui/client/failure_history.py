@@ -1,12 +1,9 @@
 """Fetches the list of failures together with its history: recovered services, and outages of checks."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -16,9 +13,7 @@ from agent.protocol.lists.list_spec import Row
 from agent.protocol.lists.listing import NO_OUTAGES, Listing, Note, Query
 from agent.protocol.unanswered import is_mesh_source, mesh_source
 from discovery.errors import QuarterdeckError
-
-if TYPE_CHECKING:
-    from tui.client.client import Client
+lazy from tui.client.client import Client
 
 logger = logging.getLogger(__name__)
 

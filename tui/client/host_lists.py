@@ -1,16 +1,12 @@
 """Fetches the lists of the host page, for the console and for `qd node`."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from agent.protocol.lists import LISTS
 from agent.protocol.lists.host_details import LOGINS
 from agent.protocol.lists.listing import Listing, Query
 from tui.client.failure_history import fetch_failure_history
-
-if TYPE_CHECKING:
-    from tui.client.client import Client
+lazy from tui.client.client import Client
 
 PROCESS_LIMIT = 20
 

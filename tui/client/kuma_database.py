@@ -1,7 +1,5 @@
 """Reads Uptime Kuma's SQLite database, even while Kuma is running, without changing any file in its folder."""
 
-from __future__ import annotations
-
 import itertools
 import shutil
 import sqlite3

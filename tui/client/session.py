@@ -1,24 +1,20 @@
 """Maintains the console's connection: connects, streams updates, and reconnects with exponential backoff."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
 
 from discovery.backoff import Backoff
 from discovery.error_log import log_and_continue
 from discovery.errors import QuarterdeckError, Refused, Unreachable
 from discovery.text import clean
 from tui.client.all_nodes import watch
-
-if TYPE_CHECKING:
-    from agent.protocol.api.lists import Row
-    from agent.protocol.api.nodes import Hello
-    from agent.protocol.api.watch import WatchFrame
-    from tui.client.client import Client
+lazy from agent.protocol.api.lists import Row
+lazy from agent.protocol.api.nodes import Hello
+lazy from agent.protocol.api.watch import WatchFrame
+lazy from tui.client.client import Client
 
 logger = logging.getLogger(__name__)
 
@@ -33,10 +29,10 @@ CLOSE_TIMEOUT_S = 1.0
 JOINING = "joining… looking for an agent"
 """Status text that the console shows until its first connection."""
 
-Phase = Literal["joining", "waiting", "live", "lost"]
+type Phase = Literal["joining", "waiting", "live", "lost"]
 """Connection state: making the first attempt, waiting for the first update, receiving updates, or disconnected."""
 
-Connect = Callable[[], Awaitable["Client"]]
+type Connect = Callable[[], Awaitable["Client"]]
 
 
 def mark_connected_host(frame: WatchFrame, client: Client) -> WatchFrame:

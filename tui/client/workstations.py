@@ -3,12 +3,7 @@
 Commands that change hosts select a workstation only by its name, never by a filter.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from agent.protocol.lists.nodes import ListedNode
+lazy from agent.protocol.lists.nodes import ListedNode
 
 
 def may_be_workstation(row: ListedNode) -> bool:

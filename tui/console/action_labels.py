@@ -3,8 +3,6 @@
 An empty label hides the action from both. The help still lists all actions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from agent.protocol.lists.daemons import WAITING_STATES

@@ -1,9 +1,8 @@
 """The console application: builds the components, and routes keys, messages and fleet updates between them."""
 
-from __future__ import annotations
-
 import os
-from typing import TYPE_CHECKING
+
+lazy from agent.protocol.api.watch import WatchFrame
 
 os.environ.setdefault("ESCDELAY", "25")  # textual reads it once, at import
 
@@ -40,9 +39,6 @@ from tui.console.terminal.shutdown import crash_message, handle_exit_signals
 from tui.console.timers import start_timer
 from tui.console.widgets.direct_paint import DirectPaint, Strokes, keep_characters_whole
 from tui.console.widgets.themed_app import ThemedApp
-
-if TYPE_CHECKING:
-    from agent.protocol.api.watch import WatchFrame
 
 logger = logging.getLogger(__name__)
 

@@ -1,7 +1,5 @@
 """The console's clocks."""
 
-from __future__ import annotations
-
 import time
 
 

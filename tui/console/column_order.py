@@ -1,18 +1,14 @@
 """Stores which columns the user chose for each view, and in which order, across console sessions."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from agent.views.tables.table import HIDDEN_FACT, Table, select_columns
 from tui.console.context import ConsoleContext
 from tui.console.messages import OpenDialog
 from tui.console.preference_file import read_lines, write_lines
-
-if TYPE_CHECKING:
-    from tui.console.screens.base_view import ConsoleView
-    from tui.console.widgets.table_view import TableView
+lazy from tui.console.dialogs.checklists import ColumnList
+lazy from tui.console.screens.base_view import ConsoleView
+lazy from tui.console.widgets.table_view import TableView
 
 
 class ColumnOrder:
@@ -38,8 +34,6 @@ class ColumnOrder:
 
     def ask(self, view: ConsoleView) -> None:
         """Opens the dialog for choosing the columns of `view`. Each change is previewed in the view."""
-        from tui.console.dialogs.checklists import ColumnList
-
         grid: TableView[object] | None = getattr(view, "grid", None)
         if grid is None:
             self.ctx.show_status("this view has no columns")

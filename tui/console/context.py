@@ -1,10 +1,8 @@
 """The state that views and controllers share."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from agent.views.drawing.glyphs import Glyphs
 from agent.views.fleet.fleet_state import Fleet
@@ -19,9 +17,7 @@ from tui.console.messages import ConsoleMessage, Repaint, ShowStatus
 from tui.console.options import ConsoleOptions
 from tui.model.charts.metric_series import LiveSamples
 from tui.model.ops.op_list import OpEntry, SentOps
-
-if TYPE_CHECKING:
-    from tui.model.ops.command_run import CommandRun
+lazy from tui.model.ops.command_run import CommandRun
 
 STATUS_DURATION_S = 6.0
 STALE_AFTER_MS = 5000

@@ -1,7 +1,5 @@
 """Saves rows to files: CSV, JSON or text, with the time, the user and the filter."""
 
-from __future__ import annotations
-
 import csv
 import json
 from collections.abc import Callable, Mapping, Sequence
@@ -13,6 +11,8 @@ from agent.text import formatting
 from agent.text.safe_text import pad, width
 from tui.console.context import ConsoleContext
 from tui.console.messages import OpenDialog
+lazy from agent.mesh.admission.bootstrap import key_comment
+lazy from tui.console.dialogs.base import Choice
 
 
 class Export(NamedTuple):
@@ -55,8 +55,6 @@ class Exporter:
 
         If `save_all` is given, the dialog also offers to call it, to save a whole log instead of the lines shown.
         """
-        from tui.console.dialogs.base import Choice
-
         refusal = export_refusal(self.ctx)
         if refusal:
             self.ctx.show_status(refusal)
@@ -77,8 +75,6 @@ class Exporter:
 
     def head(self, about: str) -> str:
         """Returns an exported file's header: the description `about`, the time, the user and the connected agent."""
-        from agent.mesh.admission.bootstrap import key_comment
-
         when = formatting.zoned_date(self.ctx.wall_ms())
         return f"{about}; saved {when} by {key_comment()}, as {self.ctx.session.agent} sees it"
 
@@ -98,8 +94,6 @@ class Exporter:
             writer.writerow(map(_escape_formula, row))
 
     def _write_json(self, export: Export, file: TextIO) -> None:
-        from agent.mesh.admission.bootstrap import key_comment
-
         now = self.ctx.now()
         wall_ms = self.ctx.wall_ms()
         saved = {

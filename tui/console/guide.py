@@ -1,7 +1,5 @@
 """Interface of a guided tour through the console, such as the demo's."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Protocol

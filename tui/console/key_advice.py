@@ -1,7 +1,5 @@
 """Replaces the `qd` commands that a message suggests with the console's keys. Pure."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """The table of all actions. Keys, footer, help, palette and the reference are made from it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from difflib import get_close_matches

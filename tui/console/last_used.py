@@ -1,7 +1,5 @@
 """Tracks when the console was last used, so that problems since then can be marked as new."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

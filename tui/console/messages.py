@@ -4,8 +4,6 @@ Send them with `ConsoleContext.post`, which delivers immediately. `Widget.post_m
 behind keys that have already arrived, so those keys would act on the previous view.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Creates views on first use, switches between them, and keeps the history."""
 
-from __future__ import annotations
-
 import importlib.util
 import logging
 from collections import deque
@@ -17,6 +15,7 @@ from agent.views.tables.tabs import TABS
 from tui.console.column_order import ColumnOrder
 from tui.console.context import ConsoleContext
 from tui.console.screens.base_view import ConsoleView
+lazy from tui.console.screens.list_view import ListView
 
 logger = logging.getLogger(__name__)
 
@@ -176,8 +175,6 @@ class Navigator:
         logger.debug("creating view %s", name)
         module = f"tui.console.screens.{name}"
         if importlib.util.find_spec(module) is None:
-            from tui.console.screens.list_view import ListView
-
             view: ConsoleView = ListView(self.ctx, LIST_VIEWS[name])
         else:
             view_class = getattr(importlib.import_module(module), f"{name.capitalize()}View")

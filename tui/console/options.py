@@ -1,24 +1,22 @@
 """Options of a console."""
 
-from __future__ import annotations
+from __future__ import annotations  # noqa: TID251
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from agent.protocol.lists.nodes import ListedNode
-    from agent.system.home import Home
-    from tui.client.client import Client
-    from tui.client.local.spawner import Spawner
-    from tui.console.guide import Guide
-    from tui.keys.signers import Signer
-    from tui.ops.permissions import FetchRoles
+import msgspec
+
+lazy from agent.protocol.lists.nodes import ListedNode
+lazy from agent.system.home import Home
+lazy from tui.client.client import Client
+lazy from tui.client.local.spawner import Spawner
+lazy from tui.console.guide import Guide
+lazy from tui.keys.signers import Signer
+lazy from tui.ops.permissions import FetchRoles
 
 
-@dataclass(frozen=True)
-class ConsoleOptions:
+class ConsoleOptions(msgspec.Struct, frozen=True):
     """All options from configuration, flags and environment."""
 
     locator: str = ""
@@ -39,7 +37,7 @@ class ConsoleOptions:
     """unicode, or ascii for terminals that draw some characters two cells wide."""
     bell: bool = False
     """Ring the terminal's bell when another alert fires."""
-    keys: Mapping[str, str | Sequence[str]] = field(default_factory=dict)
+    keys: Mapping[str, str | Sequence[str]] = msgspec.field(default_factory=dict)
     """Action id → key or keys."""
     bookmarks: Path | None = None
     """File with the bookmarks, one locator a line; None keeps them in memory."""

@@ -1,10 +1,9 @@
 """The console's dialog or prompt, which takes all keys while it is open."""
 
-from __future__ import annotations
-
 from tui.console.context import ConsoleContext
 from tui.console.dialogs.overlay import OverlayHost
 from tui.console.prompt import Prompt
+lazy from tui.console.dialogs.prompt_bar import PromptBar
 
 
 class Overlays(OverlayHost):
@@ -15,8 +14,6 @@ class Overlays(OverlayHost):
         self.ctx = ctx
 
     def open_prompt(self, prompt: Prompt) -> None:
-        from tui.console.dialogs.prompt_bar import PromptBar
-
         self.open(PromptBar(prompt))
 
     def may_open(self, what: str) -> bool:

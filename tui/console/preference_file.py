@@ -1,7 +1,5 @@
 """Line-based files for bookmarks and column choices. The console also works if they can't be read or written."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable
 from pathlib import Path

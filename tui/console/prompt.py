@@ -1,7 +1,5 @@
 """The declaration of an input line, such as `/` for a filter or `:` for a command."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 

@@ -3,8 +3,6 @@
 The console keeps receiving fleet updates meanwhile.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -13,9 +11,9 @@ import shlex
 import signal
 import termios
 from collections.abc import Callable, Sequence
-from typing import TypeVar
 
 from textual.app import App, SuspendNotSupported
+lazy import psutil
 
 from agent.system.install.systemd_unit import NAME as UNIT
 from agent.views.fleet.fleet_state import FleetChange
@@ -27,10 +25,11 @@ from tui.console.context import ConsoleContext
 from tui.console.messages import FleetChanged
 from tui.console.overlays import Overlays
 from tui.console.terminal.shutdown import exit_on_signal
+lazy from tui.client.shells.container_shell import exec_command
+lazy from tui.client.shells.foreground import run_in_terminal
 
 logger = logging.getLogger(__name__)
 
-Result = TypeVar("Result")
 
 SSH_FAILED = 255
 """ssh's exit status when ssh itself has failed."""
@@ -44,8 +43,6 @@ START = "sh -c " + shlex.quote(
 
 def has_job_control() -> bool:
     """Returns True if an ancestor of this process is a shell that takes the terminal back when the process stops."""
-    import psutil  # not needed for the first screen
-
     for parent in psutil.Process().parents():
         with contextlib.suppress(ProcessLookupError):
             if os.getpgid(parent.pid) != os.getpgrp():
@@ -64,8 +61,6 @@ class Suspend:
 
     def container_shell(self, host: NodeRow, container: str, engine: str | None) -> None:
         """Opens a shell in a container, through the operator's ssh login on its host."""
-        from tui.client.shells.container_shell import exec_command
-
         try:
             self.shell([host], [exec_command(container, engine)], container)
         except QuarterdeckError as error:
@@ -132,15 +127,13 @@ class Suspend:
 
     async def lend(self, command: Sequence[str]) -> int | None:
         """Hands the terminal to a program, and returns its exit status; None if the program couldn't be run."""
-        from tui.client.shells.foreground import run_in_terminal
-
         try:
             return await self.run_suspended(lambda: run_in_terminal(command))
         except QuarterdeckError as error:
             self.ctx.show_status(clean(str(error)), "error")
             return None
 
-    async def run_suspended(self, function: Callable[[], Result]) -> Result | None:
+    async def run_suspended[Result](self, function: Callable[[], Result]) -> Result | None:
         """Calls `function` in a thread while the screen is suspended. Returns None if the terminal is unavailable."""
         try:
             with self._app.suspend():

@@ -3,8 +3,6 @@
 Textual's `set_timer` drops its callback if the process stalls for longer than the delay while the timer starts.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -3,8 +3,6 @@
 These functions run as root, so they parse the host's files themselves: `pwd` and `grp` would load the host's plug-ins.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import NamedTuple
 

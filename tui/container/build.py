@@ -4,8 +4,6 @@ The result has a Python that needs no library of the host: it includes the base 
 in any folder. This module runs before any package is installed, so it uses only the standard library.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -3,8 +3,6 @@
 The container's arguments are options of `qd agent`. If the first one is `qd`, that command runs instead of the agent.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import sys

@@ -1,7 +1,5 @@
 """Detects a container that was started with the wrong options, or on a host that has an agent already."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

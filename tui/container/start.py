@@ -1,7 +1,5 @@
 """The unprivileged part of the image's entry point: joins the mesh if needed, and becomes the agent."""
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import os

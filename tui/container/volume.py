@@ -4,8 +4,6 @@ The volume and its `code` belong to root, so the agent can't replace either. Onl
 root never opens anything in that folder.
 """
 
-from __future__ import annotations
-
 import ctypes
 import fcntl
 import hashlib

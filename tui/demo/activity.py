@@ -4,8 +4,6 @@ A typo in its configuration crashes `payments` on web-1. The check `checkout` th
 that this process serves. The typo is fixed after a while, and comes back later.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

@@ -3,7 +3,7 @@
 Each agent exits when its pipe to this process closes, so no agent outlives the demo.
 """
 
-from __future__ import annotations
+from __future__ import annotations  # noqa: TID251
 
 import asyncio
 import contextlib
@@ -16,9 +16,8 @@ import subprocess
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
+import msgspec
 import psutil
 
 from agent.mesh.admission.bootstrap import create_mesh
@@ -32,9 +31,10 @@ from tui.demo.fleet_plan import Plan, count_nodes
 from tui.demo.janitor import Janitor
 from tui.demo.network_cuts import cuts_file
 from tui.demo.sample_hosts import HOSTS, OPERATOR
-
-if TYPE_CHECKING:
-    from tui.client.client import Client, PrintLine
+lazy from agent.system.install.build_id import fingerprint
+lazy from tui.client.client import Client, PrintLine
+lazy from tui.client.dial.connect import BUSY_TIMEOUT_S, attach_entry
+lazy from tui.client.local.console_node import end_processes
 
 logger = logging.getLogger(__name__)
 
@@ -61,8 +61,7 @@ class StaleFleet(QuarterdeckError):
     """Raised if an agent's build differs from the code on disk, which would make test results meaningless."""
 
 
-@dataclass(eq=False)
-class FleetNode:
+class FleetNode(msgspec.Struct, eq=False):
     """One agent of the demo fleet, with its process and the demo's connection to it."""
 
     slot: NodeSlot
@@ -119,15 +118,14 @@ class FleetNode:
         }
 
 
-@dataclass
-class Fleet:
+class Fleet(msgspec.Struct):
     """A set of local agents that start and stop together. `stop` is safe at any time, even during `boot`."""
 
     plan: Plan
     home: Home
     has_temporary_home: bool
     print_line: PrintLine
-    nodes: list[FleetNode] = field(default_factory=list)
+    nodes: list[FleetNode] = msgspec.field(default_factory=list)
     machine: str | None = None
     """Value of the agents' option `--machine`. None starts ordinary agents, as scripts that use `--headless` expect."""
     slots: Sequence[NodeSlot] = ()
@@ -169,8 +167,6 @@ class Fleet:
 
     async def connect(self, node: FleetNode) -> Client:
         """Returns the client of a started node, and opens a new connection if necessary."""
-        from tui.client.dial.connect import BUSY_TIMEOUT_S, attach_entry
-
         if node.client is None or node.client.closed:
             assert node.entry is not None
             node.client = await attach_entry(self.home, node.entry, timeout_s=BUSY_TIMEOUT_S)
@@ -262,8 +258,6 @@ class Fleet:
 
     def _verify_builds(self) -> None:
         """Raises StaleFleet if the build of any running node differs from the code on disk."""
-        from agent.system.install.build_id import fingerprint
-
         self.build = fingerprint()
         stale = []
         for node in self.nodes:
@@ -446,8 +440,6 @@ class Fleet:
 
 async def _stop_agents(children: Sequence[subprocess.Popen[bytes]], external: list[psutil.Process]) -> None:
     """Stops the fleet's child processes and the `external` agents concurrently: by SIGTERM, then by SIGKILL."""
-    from tui.client.local.console_node import end_processes
-
     for process in external:
         for number in (signal.SIGTERM, signal.SIGCONT):
             with log_and_ignore(logger, "signalling an agent", psutil.Error):

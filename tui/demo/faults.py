@@ -1,7 +1,5 @@
 """Fault injection for the demo: freezes agents, and disconnects nodes or meshes from the network."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 

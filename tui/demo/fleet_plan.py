@@ -1,7 +1,5 @@
 """Parses the demo's option `--fleet`, which lists the meshes and nodes to start."""
 
-from __future__ import annotations
-
 import re
 
 from discovery.errors import LocalError
@@ -10,7 +8,7 @@ from discovery.identity import check_kind, check_mesh
 DEFAULT_FLEET = "alpha=gateway:1,broker:2,compute:2 beta=gateway:1,broker:3 gamma=console:1"
 MAX_NODES = 200
 
-Plan = list[tuple[str, list[tuple[str, int]]]]
+type Plan = list[tuple[str, list[tuple[str, int]]]]
 """The nodes to start, as a list of (mesh name, [(node kind, count), …])."""
 
 

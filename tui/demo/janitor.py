@@ -1,7 +1,5 @@
 """Cleans up after a demo that was killed, and so couldn't stop its agents or delete its temporary folder."""
 
-from __future__ import annotations
-
 import logging
 import subprocess
 

@@ -5,8 +5,6 @@ agents behind the demo's console, are also simulated: whatever a command or spec
 services and the sample shell, and neither of those can start a program.
 """
 
-from __future__ import annotations
-
 import atexit
 import ctypes
 import errno
@@ -46,6 +44,7 @@ from tui.demo.node_usage import NodeUsage
 from tui.demo.sample_hosts import CPU_ALLOWANCE, FILES, FOLDERS, HostState
 from tui.demo.sample_shell import PATCH_STEP, shell_argv
 from tui.deploy.ssh.ssh_process import PR_SET_PDEATHSIG
+lazy from agent.host.timers.crontabs import parse_crontab
 
 logger = logging.getLogger(__name__)
 
@@ -158,8 +157,6 @@ class SimulatedMachine(IsolatedMachine):
         if isinstance(request, SizesRequest):
             return self._folder_sizes(Path(request.path))
         if isinstance(request, CronRequest):
-            from agent.host.timers.crontabs import parse_crontab
-
             crontabs = Crontabs()
             parse_crontab(self._host.crontab, "/etc/crontab", None, crontabs)
             return crontabs

@@ -4,8 +4,6 @@ The demo writes the cuts to a file, which only its agents and its console read. 
 hook makes traffic across a cut fail with EHOSTUNREACH.
 """
 
-from __future__ import annotations
-
 import errno
 import logging
 import math
@@ -39,7 +37,7 @@ class Cuts(msgspec.Struct, frozen=True):
     def read(cls, home: Home) -> Cuts:
         try:
             return msgspec.json.decode(cuts_file(home).read_bytes(), type=cls)
-        except (OSError, msgspec.MsgspecError):
+        except OSError, msgspec.MsgspecError:
             return cls()  # the file exists only while there are cuts
 
     def write(self, home: Home) -> None:

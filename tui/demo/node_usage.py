@@ -1,7 +1,5 @@
 """Measures the processes of one demo node: its agent and its daemons."""
 
-from __future__ import annotations
-
 import os
 import time
 from pathlib import Path
@@ -64,7 +62,7 @@ class NodeUsage:
         for pid in self.pids():
             try:
                 current[pid] = _read_counters(pid)
-            except (OSError, psutil.Error):
+            except OSError, psutil.Error:
                 continue  # the daemon has just exited
 
         if self._sampled_at - self._started_at < STARTUP_S:

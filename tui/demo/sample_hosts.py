@@ -1,7 +1,5 @@
 """Sample data for the demo's simulated hosts: their names, disks, folders and package upgrades."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from typing import NamedTuple

@@ -3,8 +3,6 @@
 All commands are built in. The shell starts no program, and writes only inside the node's folder.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re
@@ -15,6 +13,8 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from tui.demo.sample_hosts import FILES, FOLDERS, GIB, HostState
+lazy from agent.patches.package_state import Plan, store
+lazy from agent.protocol.lists.patches import Package
 
 PATCH_STEP = "patch-step"
 SYNTAX_ERROR = 2
@@ -123,9 +123,6 @@ class SampleShell:
 
     def _patch(self, step: str, options: Sequence[str]) -> int:
         """Runs a step of a patch job on the sample packages, in place of `agent.patches.patch_main`."""
-        from agent.patches.package_state import Plan, store
-        from agent.protocol.lists.patches import Package
-
         upgrades = [
             upgrade for upgrade in self._state.pending() if upgrade.security or "--security" not in options
         ]

@@ -1,7 +1,5 @@
 """Helpers for the test scenarios of `qd demo --check`: running `qd`, and waiting for a condition."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

@@ -1,7 +1,5 @@
 """The end-to-end tests of `qd demo --check`. Each scenario acts on a real node, and verifies what its peers report."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import logging
@@ -33,7 +31,7 @@ from tui.ops.sender import OpSender
 
 logger = logging.getLogger(__name__)
 
-Verdict = Literal["pass", "fail"]
+type Verdict = Literal["pass", "fail"]
 
 GOSSIP_TIMEOUT_S = 30.0
 """Timeout for a change to spread by gossip. Long, because this machine may be busy."""

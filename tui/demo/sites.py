@@ -3,8 +3,6 @@
 Meshes in a shared home also share its keys, which gives them access to each other that deployed meshes don't have.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import shutil

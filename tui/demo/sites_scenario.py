@@ -1,7 +1,5 @@
 """Tests the console's client and the CLI with two meshes that don't share keys, as after `qd deploy`."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 

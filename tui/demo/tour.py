@@ -1,7 +1,5 @@
 """The demo's guided tour: a console panel with the next hint, the agents' build, and the latest notification."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from typing import NamedTuple

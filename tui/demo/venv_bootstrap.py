@@ -3,8 +3,6 @@
 This module must not import third-party packages, because they may not be installed yet.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import subprocess

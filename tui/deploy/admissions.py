@@ -1,7 +1,5 @@
 """Signs for the hosts of `qd deploy` and gives them the mesh's keys, and ends the memberships of `qd undeploy`."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Collection, Iterable, Mapping, Sequence

@@ -3,8 +3,6 @@
 Run on the host as `python -m tui.deploy.bind_check BIND`. Prints an error message if no address matches.
 """
 
-from __future__ import annotations
-
 import sys
 
 from agent.system.network.addresses import is_own, numeric_host, stable_addresses

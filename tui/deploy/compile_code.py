@@ -8,8 +8,6 @@ those, because it compares only size and time, and all deployed files have the s
 the fingerprints of the bytecode that this program wrote.
 """
 
-from __future__ import annotations
-
 import hashlib
 import importlib
 import importlib.util

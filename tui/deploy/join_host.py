@@ -4,8 +4,6 @@ python -m tui.deploy.join_host key HOME MESH NAME    prints the node key to admi
 python -m tui.deploy.join_host store HOME MESH NODE  stores the `JoinBundle` on stdin; NODE is the admitted id, if any
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 

@@ -3,8 +3,6 @@
 `python -m tui.deploy.key_check HOME MESH` prints the files that joining the mesh again would repair.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Callable, Iterable
@@ -13,6 +11,8 @@ from pathlib import Path
 from agent.mesh.admission.genesis_file import first_operators
 from agent.system.home import Home, read_identity, read_secret
 from discovery.errors import LocalError
+lazy from agent.mesh.admission.keyring import KeyFile
+lazy from agent.system.runtime.event_log import wall_ms
 
 
 def key_files(home: Home, meshes: Iterable[str]) -> list[tuple[str, Path, Callable[[Path, str], object]]]:
@@ -41,9 +41,6 @@ def damaged_keys(home: Home, mesh: str) -> list[str]:
 
 
 def _key_ring(path: Path, label: str) -> object:
-    from agent.mesh.admission.keyring import KeyFile
-    from agent.system.runtime.event_log import wall_ms
-
     return KeyFile(path, path.parent.name).read(wall_ms())
 
 

@@ -1,7 +1,5 @@
 """The mesh side of `qd deploy --read-only` and `--no-read-only`: checks, the forecast, and the drain."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections.abc import AsyncIterator, Sequence
@@ -80,7 +78,7 @@ async def drained_for_conversion(plan: PlannedHost, membership: MeshMembership) 
                 advice = f"see `qd node {plan.settings.name}`"
                 raise HostError(f"not drained: {remaining}; its mode is unchanged; {advice}")
         yield
-    except (HostError, QuarterdeckError):
+    except HostError, QuarterdeckError:
         with log_and_ignore(logger, "ending the drain of a failed host", HostError, QuarterdeckError):
             await _resume(plan, node, membership)
         raise

@@ -4,8 +4,6 @@ A host has a type for each stage, and each step takes one and returns the next: 
 `NamedHost`, `PlannedHost`, `RunningHost`. A host that fails has no next stage, and its `HostTask` says why.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import logging
@@ -27,6 +25,7 @@ from tui.deploy.ssh.ssh_login import HostError
 from tui.exit_codes import USAGE, Fail
 from tui.keys.known_hosts import KnownHosts
 from tui.ops.scope import Scope
+lazy from tui.ops.sender import OpSender
 
 logger = logging.getLogger(__name__)
 
@@ -51,7 +50,7 @@ class RunningHost(NamedTuple):
         return int(str(self.row["addr"]).rpartition(":")[2])
 
 
-Prepared = PlannedHost | RunningHost
+type Prepared = PlannedHost | RunningHost
 """A host after the upload step: a PlannedHost still needs a start, and a RunningHost was already up to date."""
 
 
@@ -314,7 +313,6 @@ async def _change_tags(running: RunningHost, membership: MeshMembership) -> Runn
     row = running.row
     if change.applied(row["tags"]) == row["tags"]:
         return running
-    from tui.ops.sender import OpSender
 
     running.task.step = "tag"
     sender = OpSender(await membership.client(), await membership.scope.signer())

@@ -7,8 +7,6 @@ grants access or names a program comes from root's own copy, or is verified agai
 on stdin. The output is a JSON list of notices. An interrupted run can be repeated.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import json

@@ -1,7 +1,5 @@
 """Renames a deployed host in place, as the last step of `qd deploy --name`. Its key, and so its history, stay."""
 
-from __future__ import annotations
-
 import logging
 import re
 from dataclasses import replace
@@ -56,7 +54,7 @@ async def rename(running: RunningHost, admissions: Admissions) -> RunningHost:
     await membership.add_running(new.host, new.settings.name, new.settings.kind, row)
     try:
         await admissions.admit_new_name(new, running.pub)
-    except (Refused, LocalError):
+    except Refused, LocalError:
         # After any other error, the admission may be stored. Another deploy completes it.
         await old.rename()
         raise

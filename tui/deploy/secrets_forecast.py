@@ -1,7 +1,5 @@
 """Says what changes when hosts lose the right to hold all secrets, and keeps the last copy of a secret."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 from dataclasses import replace

@@ -1,13 +1,11 @@
 """Formats a node's self-test result as a check of `qd doctor`."""
 
-from __future__ import annotations
-
 import msgspec
 
 from agent.protocol.self_test_result import SelfTestResult
 from agent.text.formatting import date
 
-Verdict = tuple[bool | None, str]
+type Verdict = tuple[bool | None, str]
 """The result of a `qd doctor` check: passed, failed or unknown (None), and the message."""
 
 NOT_RUN: Verdict = None, "not run yet; run `qd deploy` for its host, or `qd doctor --self-test` there"

@@ -1,7 +1,5 @@
 """Reads an operator's key files: private keys with passphrase and certificate, and public keys."""
 
-from __future__ import annotations
-
 import discovery.links  # noqa: F401  # isort: skip  (imports asyncssh through asyncssh_import)
 
 import contextlib
@@ -13,11 +11,14 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+lazy import getpass
 
 import asyncssh
 
 from discovery.errors import LocalError, RemoteError
 from discovery.sshkey import blob_of
+lazy from tui.exit_codes import FAILED, Fail
+lazy from tui.prompts import dialogue
 
 PASSPHRASE_TRIES = 3
 PUBLIC_MAX_BYTES = 64 * 1024
@@ -137,8 +138,6 @@ def _load_certificate(path: Path) -> Any:
 
 def _read_private_file(path: Path) -> bytes:
     """Returns the content of a private key file. Like ssh, rejects a file that other users can access."""
-    from tui.exit_codes import FAILED, Fail
-
     try:
         info = path.stat()
         if not stat.S_ISREG(info.st_mode):
@@ -167,10 +166,6 @@ def without_prompts() -> Iterator[None]:
 
 
 def _ask_passphrase(path: Path, cause: Exception) -> str:
-    import getpass
-
-    from tui.prompts import dialogue
-
     try:
         has_terminal = sys.stdin is not None and sys.stdin.isatty()
     except ValueError:

@@ -1,7 +1,5 @@
 """Stores the host keys of remote agents, which are pinned on first use."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 from collections.abc import Collection

@@ -4,15 +4,12 @@
 hosts of its mesh.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import logging
 import os
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import lru_cache
-from typing import TYPE_CHECKING
 
 import msgspec
 from msgspec.structs import replace
@@ -24,9 +21,7 @@ from discovery.error_log import log_and_ignore
 from discovery.errors import LocalError
 from discovery.member import Addr, addr_text
 from tui.keys.known_agents import KnownAgents
-
-if TYPE_CHECKING:
-    from agent.protocol.lists.nodes import ListedNode
+lazy from agent.protocol.lists.nodes import ListedNode
 
 logger = logging.getLogger(__name__)
 
@@ -107,7 +102,7 @@ class KnownHosts:
     def all(self) -> list[KnownHost]:
         try:
             return list(_decode_hosts(self.path.read_bytes()))
-        except (FileNotFoundError, NotADirectoryError, PermissionError):
+        except FileNotFoundError, NotADirectoryError, PermissionError:
             return []
         except (OSError, ValueError, msgspec.MsgspecError) as error:
             raise LocalError(

@@ -5,8 +5,6 @@ If the ssh-agent has several keys, `choose_signer` picks one that the target acc
 process, and an ssh-agent's private keys never enter it.
 """
 
-from __future__ import annotations
-
 import discovery.links  # noqa: F401  # isort: skip  (imports asyncssh through asyncssh_import)
 
 import asyncio
@@ -46,9 +44,10 @@ from discovery.links import (
     wait_for_touch,
 )
 from discovery.links.ssh_channel import sign_with
-from discovery.rpc import Method, Request, Response
+from discovery.rpc import Method
 from discovery.wording import install_advice
 from tui.keys.key_files import load_key_pair, read_public, without_prompts
+lazy from agent.mesh.admission.bootstrap import key_comment
 
 logger = logging.getLogger(__name__)
 
@@ -79,16 +78,18 @@ class SignedOp(NamedTuple):
 
 
 class RequestClient(Protocol):
-    async def ask(self, method: Method[Request, Response], request: Request, /) -> Response: ...
+    async def ask[Request, Response](
+        self, method: Method[Request, Response], request: Request, /
+    ) -> Response: ...
 
 
 class Challenger(Protocol):
     async def challenge(self, target: str) -> Challenge: ...
 
 
-Fields = Mapping[str, object]
+type Fields = Mapping[str, object]
 """Arguments of an op, by name."""
-OpFields = Fields | Callable[[Challenge], Fields]
+type OpFields = Fields | Callable[[Challenge], Fields]
 """An operation's arguments, or a function that builds them from the target's challenge."""
 
 
@@ -221,8 +222,6 @@ def _highest_role(roles: Iterable[str | None]) -> str:
 
 def grant_command(line: str) -> str:
     """Returns the command with which an admin gives this public key access to the mesh."""
-    from agent.mesh.admission.bootstrap import key_comment
-
     has_comment = len(line.split()) > 2
     key_text = line if has_comment else f"{line} {key_comment()}"
     return f"qd operators grant {shlex.quote(key_text)} --role operate"

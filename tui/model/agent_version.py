@@ -1,13 +1,7 @@
 """Recognizes nodes that run another version than this program."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from discovery.versions import runs_this_version
-
-if TYPE_CHECKING:
-    from agent.protocol.lists.nodes import ListedNode
+lazy from agent.protocol.lists.nodes import ListedNode
 
 
 def runs_other_version(node: ListedNode) -> bool:

@@ -1,7 +1,5 @@
 """Fits lines of styled text into a given width."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from agent.text.safe_text import wrap

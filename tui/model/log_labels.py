@@ -1,7 +1,5 @@
 """Labels of the Logs view: its subject, line count, source column and empty states."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Building blocks of pages and panels: labelled values, section titles and name columns."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from agent.text import formatting

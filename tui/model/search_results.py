@@ -1,7 +1,5 @@
 """The results of one search, which come in parts from many nodes."""
 
-from __future__ import annotations
-
 from agent.protocol.api.notes import NoteFields
 from agent.protocol.api.search import Hit, SearchResponse
 from agent.protocol.unanswered import Unanswered

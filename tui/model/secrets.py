@@ -1,7 +1,5 @@
 """Finds the passwords in a spec, so that they can be masked before a document is shared. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 from urllib.parse import unquote

@@ -1,7 +1,5 @@
 """Sends ops that change the access set, and makes sure that the hosts store a revocation or removal."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Collection, Iterator

@@ -1,10 +1,7 @@
 """Records which of a host's ports are reachable before a `--confirm` change, so that a lock-out can be detected."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
-from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -12,11 +9,9 @@ from agent.mesh.network.banner_check import BASELINE_TIMEOUT_S, access_endpoints
 from agent.protocol.settings.option_parsers import host_port
 from discovery.errors import QuarterdeckError
 from tui.keys.known_hosts import KnownHosts
-
-if TYPE_CHECKING:
-    from agent.system.home import Home
-    from tui.keys.signers import Fields
-    from tui.ops.sender import Target
+lazy from agent.system.home import Home
+lazy from tui.keys.signers import Fields
+lazy from tui.ops.sender import Target
 
 logger = logging.getLogger(__name__)
 

@@ -1,12 +1,11 @@
 """Signs admissions, and reads from them which nodes may hold all secrets."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
+from itertools import batched
 
 import msgspec
 
@@ -53,8 +52,7 @@ async def verified_access(client: Client) -> AccessSet:
 
 def admit_fields(nodes: Sequence[Admitted]) -> list[dict[str, object]]:
     """Returns the arguments of `admit` ops for the nodes, split to fit the size limit of an op."""
-    batches = (nodes[start : start + ADMITTED_MAX] for start in range(0, len(nodes), ADMITTED_MAX))
-    return [msgspec.to_builtins(Admit(tuple(batch))) for batch in batches]
+    return [msgspec.to_builtins(Admit(batch)) for batch in batched(nodes, ADMITTED_MAX)]
 
 
 async def admit_nodes(scope: Scope, client: Client, nodes: Sequence[Admitted]) -> None:

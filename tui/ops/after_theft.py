@@ -1,7 +1,5 @@
 """Lists what the operator still has to do after `--stolen`."""
 
-from __future__ import annotations
-
 import logging
 import shlex
 from collections.abc import Sequence

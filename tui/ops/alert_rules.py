@@ -1,7 +1,5 @@
 """Fetches the active alert rules of a mesh, and formats them as spec TOML."""
 
-from __future__ import annotations
-
 import json
 import logging
 from collections.abc import Sequence

@@ -1,15 +1,13 @@
 """Reads the active spec of a mesh, and replaces it with a signed `apply` operation."""
 
-from __future__ import annotations
+from __future__ import annotations  # noqa: TID251
 
 import asyncio
 import hashlib
 import logging
 import time
 from collections.abc import Container, Iterator, Mapping, Sequence
-from dataclasses import dataclass
 from itertools import chain
-from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -18,14 +16,22 @@ from discovery.error_log import log_and_ignore
 from discovery.errors import LocalError, QuarterdeckError, Refused, RemoteError, Unreachable
 from tui.ops.condition import Condition, with_condition
 from tui.ops.op_result import SUCCESS_RESULTS, OpResult, blank_result, outcome_of
-
-if TYPE_CHECKING:
-    from agent.protocol.lists.nodes import ListedNode
-    from agent.spec.diff import SpecDiff
-    from agent.spec.placement import Candidate
-    from agent.spec.spec_file import FleetSpec
-    from tui.client.client import Client
-    from tui.keys.signers import Signer
+lazy from agent.alerts.evaluate.matchers import can_never_fire
+lazy from agent.migrations.spec_selectors import pin_selectors
+lazy from agent.protocol.lists.nodes import ListedNode
+lazy from agent.spec.builtin_alerts import active_rules
+lazy from agent.spec.diff import SpecDiff, diff_specs
+lazy from agent.spec.lint import lint_spec
+lazy from agent.spec.parser import read_spec
+lazy from agent.spec.patch_entries import preview
+lazy from agent.spec.placement import Candidate, may_run
+lazy from agent.spec.resources import Capacity
+lazy from agent.spec.spec_file import FleetSpec
+lazy from agent.text.formatting import age
+lazy from tui.client.client import Client
+lazy from tui.keys.signers import Signer
+lazy from tui.ops.edit_marker import edit_id_bytes
+lazy from tui.ops.sender import OpSender
 
 logger = logging.getLogger(__name__)
 
@@ -34,8 +40,7 @@ REPLICATION_WAIT_S = 1.5
 REPLICATION_POLL_S = 0.03
 
 
-@dataclass(frozen=True)
-class SpecTarget:
+class SpecTarget(msgspec.Struct, frozen=True):
     """The node through which a mesh's spec is read and applied. `target` is the node's id."""
 
     client: Client
@@ -49,8 +54,7 @@ class SpecTarget:
         return await self.client.call(SPEC, request, max(0.05, timeout_s))
 
 
-@dataclass(frozen=True)
-class CurrentSpec:
+class CurrentSpec(msgspec.Struct, frozen=True):
     """The active spec of a mesh, as reported by one node."""
 
     op_id: str
@@ -86,8 +90,6 @@ class CurrentSpec:
 
 def describe_spec(current: CurrentSpec) -> str:
     """Returns the author and age of the active spec, or "none"."""
-    from agent.text.formatting import age
-
     if not current.op_id:
         return "none"
     age_suffix = "" if current.at_ms is None else f", {age(current.now_ms() - current.at_ms)} ago"
@@ -99,8 +101,6 @@ def spec_error(spec: FleetSpec, current: CurrentSpec, rows: Sequence[ListedNode]
 
     Entries of the active spec are exempt, so that they don't block an unrelated change.
     """
-    from agent.spec.lint import lint_spec
-
     if current.spec is None:
         return ""
     active_entries = [*current.spec.alert, *current.spec.patch]
@@ -126,9 +126,6 @@ def _stranded_daemons(spec: FleetSpec, current: CurrentSpec, rows: Sequence[List
 
 def never_firing_alerts(spec: FleetSpec, exempt_conditions: Container[str | None] = ()) -> Iterator[str]:
     """Yields a message for each alert that can never fire, unless its `when` is among `exempt_conditions`."""
-    from agent.alerts.evaluate.matchers import can_never_fire
-    from agent.spec.builtin_alerts import active_rules
-
     for alert in active_rules(spec.alert):
         if alert.when in exempt_conditions:
             continue
@@ -162,10 +159,6 @@ async def find_target(client: Client, rows: Sequence[ListedNode], mesh: str) -> 
 
 async def read_current(target: SpecTarget, timeout_s: float) -> CurrentSpec:
     """Fetches and parses the active spec from the target node."""
-    from agent.migrations.spec_selectors import pin_selectors
-    from agent.spec.parser import read_spec
-    from agent.spec.spec_file import FleetSpec
-
     requested_at = time.monotonic()
     requested_wall_s = time.time()
     response = await target.request_spec(timeout_s)
@@ -225,9 +218,6 @@ def _names_by_node(received: Mapping[str, Sequence[str]] | None) -> dict[str, li
 
 def diff_with_current(current: CurrentSpec, spec: FleetSpec, rows: Sequence[ListedNode]) -> SpecDiff | None:
     """Returns the changes that `spec` would cause on these nodes, or None if the active spec is unreadable."""
-    from agent.spec.diff import diff_specs
-    from agent.spec.patch_entries import preview
-
     if current.spec is None:
         return None
     nodes = placement_candidates(rows, current)
@@ -243,9 +233,6 @@ def placement_candidates(rows: Sequence[ListedNode], current: CurrentSpec) -> li
 
 
 def _candidate(row: ListedNode, current: CurrentSpec) -> Candidate | None:
-    from agent.spec.placement import Candidate, may_run
-    from agent.spec.resources import Capacity
-
     try:
         number = int(row.id, 16)
     except ValueError:
@@ -308,9 +295,6 @@ async def send_spec(
     With a `condition`, the mesh rolls back to the previous spec unless the change is confirmed in time. `is_edit` is
     True if the text was edited from the active spec rather than read from a file.
     """
-    from tui.ops.edit_marker import edit_id_bytes
-    from tui.ops.sender import OpSender
-
     content = text.encode()
     started_at = time.monotonic()
     id_bytes = edit_id_bytes() if is_edit else None

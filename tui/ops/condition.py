@@ -1,13 +1,10 @@
 """Builds the `confirm` argument, with which hosts roll back a change unless an operator confirms it in time."""
 
-from __future__ import annotations
-
 import base64
 import os
-from typing import TYPE_CHECKING, TypedDict
+from typing import TypedDict
 
-if TYPE_CHECKING:
-    from tui.keys.signers import Fields
+lazy from tui.keys.signers import Fields
 
 
 class Condition(TypedDict):

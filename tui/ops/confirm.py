@@ -1,11 +1,8 @@
 """Confirms changes made with `--confirm`, which hosts would otherwise roll back."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from agent.mesh.network.banner_check import RECHECK_TIMEOUT_S, lockout_text, reachable_endpoints
 from agent.protocol.api.commands import ExecItem
@@ -15,11 +12,11 @@ from agent.protocol.lists.unconfirmed import ListedUnconfirmed
 from tui.ops.exec_many import MAX_CONCURRENT_STARTS, RESPONSE_TIMEOUT_S, exec_on
 from tui.ops.op_result import SUCCESS_RESULTS
 from tui.ops.sender import Target
-
-if TYPE_CHECKING:
-    from agent.system.home import Home
-    from tui.client.client import Client
-    from tui.keys.signers import Signer
+lazy from agent.system.home import Home
+lazy from tui.client.client import Client
+lazy from tui.keys.signers import Signer
+lazy from tui.ops.apply_spec import find_target, read_current, send_spec
+lazy from tui.ops.spec_files import save_copy
 
 logger = logging.getLogger(__name__)
 
@@ -116,9 +113,6 @@ async def _confirm_spec(
     """
     if not changes:
         return []
-    from tui.ops.apply_spec import find_target, read_current, send_spec
-    from tui.ops.spec_files import save_copy
-
     target = await find_target(client, await client.nodes(client.mesh), client.mesh)
     current = await read_current(target, RESPONSE_TIMEOUT_S)
     outcome: Outcome

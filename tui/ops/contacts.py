@@ -1,17 +1,16 @@
 """Requests about contacts that the CLI and the console share."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
+lazy import apprise
 
 from agent.protocol.api.alerts import TEST_CONTACT, ContactTestRequest, ContactTestResponse
 from agent.secrets.contact_url import PING_SCHEMES, scheme_of
 from discovery.errors import QuarterdeckError, RemoteError
-
-if TYPE_CHECKING:
-    from tui.client.client import Client
+lazy from agent.spec.route_rules import broken_routes
+lazy from tui.client.client import Client
+lazy from tui.ops.apply_spec import find_target, read_current
 
 TEST_TIMEOUT_S = 90.0
 """Timeout of a test notification. It exceeds the minute that a host waits for a notification service."""
@@ -22,7 +21,6 @@ def service_of(url: str) -> str:
     """Returns the scheme of a contact URL. For a known service's HTTP webhook, returns that service's Apprise scheme."""
     if scheme_of(url) not in PING_SCHEMES:
         return scheme_of(url)
-    import apprise
 
     service: Any = apprise.Apprise.instantiate(url)
     return scheme_of(url if service is None else service.url())
@@ -41,9 +39,6 @@ async def send_test(client: Client, name: str | None) -> ContactTestResponse:
 
 async def removal_warnings(client: Client, name: str) -> list[str]:
     """Returns a sentence for each route and alert of the active spec that sends to the contact `name`."""
-    from agent.spec.route_rules import broken_routes
-    from tui.ops.apply_spec import find_target, read_current
-
     unchecked = f"can't check which routes and alerts use {name}"
     try:
         current = await read_current(await find_target(client, [], client.mesh), SPEC_TIMEOUT_S)

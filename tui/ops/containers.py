@@ -1,18 +1,13 @@
 """Resolves `HOST/PROJECT`, `HOST/PROJECT/SERVICE` and `HOST/CONTAINER` to the containers that a host reports."""
 
-from __future__ import annotations
-
 import logging
-from typing import TYPE_CHECKING
 
 from agent.protocol.lists.listing import Listing, Query
 from agent.protocol.lists.services import SERVICES, ListedService
 from discovery.errors import LinkClosed, QuarterdeckError, Refused
 from discovery.wording import some_names
 from tui.model.services.compose_projects import project_containers
-
-if TYPE_CHECKING:
-    from tui.client.client import Client
+lazy from tui.client.client import Client
 
 logger = logging.getLogger(__name__)
 

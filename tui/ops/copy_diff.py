@@ -1,7 +1,5 @@
 """Formats what a `qd copy` would change on a host, as a unified diff."""
 
-from __future__ import annotations
-
 import stat
 from difflib import unified_diff
 

@@ -1,7 +1,5 @@
 """Sends the `copy` and `compare` ops of one `qd copy` to its hosts."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
@@ -13,6 +11,7 @@ from tui.model.ops.rolling_state import NOT_TRIED, not_tried_text
 from tui.ops.copy_source import CopySource
 from tui.ops.exec_many import MAX_CONCURRENT_STARTS, ExecResult, exec_on, exec_on_all
 from tui.ops.sender import Target
+lazy from tui.ops.access_probe import probe_access
 
 MAX_PARALLEL_HOSTS = 16
 
@@ -83,8 +82,6 @@ class Copier:
             "size": source.size,
         }
         if verb == "copy" and "confirm" in fields:
-            from tui.ops.access_probe import probe_access
-
             fields |= await probe_access(self.home, target)
         # The host downloads the files by calling back over the same connection.
         target.client.link.methods = {**target.client.link.methods, **source.methods()}

@@ -1,7 +1,5 @@
 """Lists the local files of a `qd copy`, and serves them to the hosts as one stream (see `agent.exec.manifest`)."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import posixpath
@@ -84,7 +82,7 @@ class CopySource:
         """Returns the RPC handler from which hosts download the list of files, and then their content."""
         return OFFER.serve(self._offer)
 
-    async def _offer(self, link: Link, request: BlobRequest) -> AsyncGenerator[bytes, None]:
+    async def _offer(self, link: Link, request: BlobRequest) -> AsyncGenerator[bytes]:
         if request["hash"] != self.hash:
             raise Refused("unknown", "qd offers other files")
         batches = self._content() if request.get("offset") else iter([self.manifest])

@@ -7,8 +7,6 @@ The marker is part of the id because agents reject an operation with an unknown 
 id's 80 random bits with a checksum of the other 48, so ids still differ at both ends.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 

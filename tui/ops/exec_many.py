@@ -3,14 +3,11 @@
 Each operation is signed for its target, and ends when this process exits.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
-from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -20,13 +17,11 @@ from agent.protocol.api.operations import SignedRequest, WaitResult
 from agent.protocol.ops.message import RETRY_CODES
 from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError, Refused, RemoteError, Unreachable
-from discovery.rpc import Request, StreamMethod
+from discovery.rpc import StreamMethod
 from tui.keys.signers import Fields, SignedOp, Signer, choose_signer, grant_hint, sign_op
 from tui.ops.op_result import outcome_of
-
-if TYPE_CHECKING:
-    from tui.client.client import Client
-    from tui.ops.sender import Target
+lazy from tui.client.client import Client
+lazy from tui.ops.sender import Target
 
 logger = logging.getLogger(__name__)
 
@@ -45,7 +40,7 @@ RESUME_EVERY_S = 0.5
 PROBE_TIMEOUT_S = 5.0
 GONE_CODE = "no_command"
 
-Reconnect = Callable[["Target"], Awaitable["Client"]]
+type Reconnect = Callable[["Target"], Awaitable["Client"]]
 """Returns a client for a target, reconnecting through another agent if the connection has closed."""
 METHODS = {"run": RUN, "copy": COPY, "compare": COPY, "confirm": CONFIRM_CHANGE}
 """The RPC method of each verb."""
@@ -53,7 +48,7 @@ UPDATING = "updating"
 UPDATE_TIMEOUT_S = 30.0
 """Maximum time to wait for a target to finish updating its agent."""
 UPDATE_POLL_S = 0.25
-OnItem = Callable[[ExecItem], Awaitable[None]]
+type OnItem = Callable[[ExecItem], Awaitable[None]]
 """Callback for a target's output. Reading from the target pauses until the callback returns."""
 
 
@@ -157,7 +152,9 @@ class _ExecStream:
         self._offset = 0
         self._open(target.client, method, request)
 
-    def _open(self, client: Client, method: StreamMethod[Request, ExecItem], request: Request) -> None:
+    def _open[Request](
+        self, client: Client, method: StreamMethod[Request, ExecItem], request: Request
+    ) -> None:
         self._link = client.link
         self._stream = client.link.stream(method, request)
         self._items = _with_idle_timeout(self._stream)

@@ -4,8 +4,6 @@ Memory use per host is bounded. Printing applies backpressure to hosts that can'
 spooled to temporary files.
 """
 
-from __future__ import annotations
-
 import asyncio
 import codecs
 import json
@@ -13,15 +11,13 @@ import tempfile
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from typing import IO, TYPE_CHECKING, Any, Literal, TextIO
+from typing import IO, Any, Literal, TextIO
 
 import click
 
 from tui.model.ops.output_mux import SILENT_S, HostOutput, OutputMux
-
-if TYPE_CHECKING:
-    from agent.protocol.api.commands import ExecItem
-    from agent.protocol.api.jobs import JobOutput
+lazy from agent.protocol.api.commands import ExecItem
+lazy from agent.protocol.api.jobs import JobOutput
 
 MAX_BUFFERED_CHARS = 256 * 2**10
 """Maximum buffered output per host. Above this size, reading from the host pauses."""

@@ -1,7 +1,5 @@
 """Finds a job, an order or a spec by its full id, or by a prefix or suffix of the id. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from discovery.errors import Refused

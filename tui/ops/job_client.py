@@ -1,12 +1,9 @@
 """Lists jobs and follows their progress and output, failing over between agents."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable
-from typing import TYPE_CHECKING
 
 from agent.protocol.api.jobs import JOB_OUTPUT, JobOutput, JobOutputRequest
 from agent.protocol.lists.jobs import JOBS, ListedJob
@@ -15,9 +12,7 @@ from agent.protocol.ops.message import NOT_AUTHORISED_CODES
 from discovery.errors import QuarterdeckError, Refused, Unreachable
 from tui.model.ops.job_plan import has_ended
 from tui.ops.find_by_id import find_id
-
-if TYPE_CHECKING:
-    from tui.client.client import Client
+lazy from tui.client.client import Client
 
 logger = logging.getLogger(__name__)
 
@@ -51,7 +46,7 @@ class JobFollower:
         self._client = client
         self._attach = attach
 
-    async def rows(self) -> AsyncGenerator[ListedJob, None]:
+    async def rows(self) -> AsyncGenerator[ListedJob]:
         """Yields the job's row on every change, until the job ends.
 
         Raises Unreachable if no agent has reported the job for longer than a reboot may take.

@@ -1,7 +1,5 @@
 """Runs the steps of `--stolen`. Each step reads the mesh's state first, so an interrupted command can be repeated."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

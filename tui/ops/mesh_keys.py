@@ -1,9 +1,7 @@
 """Obtains invitations and mesh keys for new hosts, and keeps the local copy of the mesh key up to date."""
 
-from __future__ import annotations
-
 import os
-from typing import TYPE_CHECKING, TypedDict
+from typing import TypedDict
 
 import msgspec
 
@@ -29,9 +27,10 @@ from discovery.member import addr_text
 from discovery.rpc import Empty
 from discovery.seal import KEY_BYTES
 from tui.ops.scope import Scope, print_notice
-
-if TYPE_CHECKING:
-    from tui.client.client import Client
+lazy from tui.client.client import Client
+lazy from tui.client.dial.access_sync import exchange
+lazy from tui.ops.access_change import require_done, send_access_op
+lazy from tui.ops.admit_nodes import admit_inherited, verified_access
 
 
 class IssuedInvitation(TypedDict):
@@ -51,10 +50,6 @@ class IssuedInvitation(TypedDict):
 
 async def issue_invitation(scope: Scope, client: Client, ttl_ms: int, *, secrets: bool) -> IssuedInvitation:
     """Signs an invitation through the connected agent, and returns its token."""
-    from tui.client.dial.access_sync import exchange
-    from tui.ops.access_change import require_done, send_access_op
-    from tui.ops.admit_nodes import admit_inherited, verified_access
-
     inviter = await client.ask(INVITER, Empty())
     access = await verified_access(client)
     signer = await scope.signer()

@@ -3,15 +3,10 @@
 Agents of this version refuse them too, but the connected agent may not be upgraded yet, and a preview sends nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
-from typing import TYPE_CHECKING
 
 from discovery.versions import require_one_version
-
-if TYPE_CHECKING:
-    from agent.protocol.lists.nodes import ListedNode
+lazy from agent.protocol.lists.nodes import ListedNode
 
 
 def require_upgraded(rows: Iterable[ListedNode], mesh: str) -> None:

@@ -1,13 +1,12 @@
 """The client-side result of an operation, with its exit status and error line. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NotRequired
 
 from agent.protocol.api.operations import OpResponse, Outcome, WaitResult
 from discovery.errors import QuarterdeckError, Refused, Unreachable
 from tui.exit_codes import FAILED, OK, UNREACHABLE, error_line, refusal_status
+lazy from tui.model.ops.rolling_state import NOT_TRIED, not_tried_text
 
 RESULT_KEYS = ("op_id", "target", "op", "result", "state", "route", "took_ms", "reason", "skew_ms")
 """The keys that come first in every operation's `--json` result."""
@@ -69,6 +68,4 @@ def failure_line(command: str, subject: str, result: Mapping[str, object]) -> st
 
 def skipped_result(verb: str, target: str, failed: str) -> OpResult:
     """Returns the result of an op that wasn't sent, because the op on the earlier target `failed` didn't succeed."""
-    from tui.model.ops.rolling_state import NOT_TRIED, not_tried_text
-
     return {**blank_result(verb, target, "refused", not_tried_text(failed)), "code": NOT_TRIED}

@@ -5,23 +5,18 @@ mesh does, so the host is queried before the console refuses an operation. If th
 offered and the target authorizes it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterable
-from typing import TYPE_CHECKING
 
 from agent.protocol.ops.message import ROLES, VERBS, role_suffices
 from discovery.error_log import log_error
-
-if TYPE_CHECKING:
-    from agent.views.fleet.node_row import NodeRow
-    from tui.client.client import Client
+lazy from agent.views.fleet.node_row import NodeRow
+lazy from tui.client.client import Client
 
 logger = logging.getLogger(__name__)
 
-FetchRoles = Callable[["Client", str], Awaitable[tuple[str, str] | None]]
+type FetchRoles = Callable[["Client", str], Awaitable[tuple[str, str] | None]]
 """Takes (client, node id), and returns (host role, mesh role), or None if unknown. An empty string means no role."""
 TIMEOUT_S = 3.0
 

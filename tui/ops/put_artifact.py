@@ -1,10 +1,8 @@
 """Uploads an artifact: signs the put, and serves the file to the node that stores it."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
-from typing import TYPE_CHECKING, TypedDict
+from typing import TypedDict
 
 import msgspec
 
@@ -12,10 +10,8 @@ from agent.protocol.api.artifacts import ARTIFACT_PUT, ArtifactPutItem
 from agent.protocol.api.operations import SignedMessage
 from discovery.errors import RemoteError
 from tui.keys.signers import Signer, sign_op
-
-if TYPE_CHECKING:
-    from agent.storage.upload import UploadSource
-    from tui.client.client import Client
+lazy from agent.storage.upload import UploadSource
+lazy from tui.client.client import Client
 
 
 class StoredArtifact(TypedDict):

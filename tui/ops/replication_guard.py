@@ -4,8 +4,6 @@ A workstation or console commits an operation like any other member, but may be 
 later.
 """
 
-from __future__ import annotations
-
 import logging
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Supports revoking operator keys: looks up keys, and finds the grants and data that a key created."""
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Collection, Iterable, Sequence

@@ -1,12 +1,10 @@
 """Runs an operation on one node at a time, waiting for each node to become healthy before the next."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
+from typing import Protocol
 
 from agent.protocol.api.operations import WaitResult
 from discovery.errors import QuarterdeckError, Unreachable
@@ -18,9 +16,7 @@ from tui.model.ops.rolling_state import (
     not_tried_text,
 )
 from tui.ops.op_result import SUCCESS_RESULTS, OpResult, blank_result, outcome_of
-
-if TYPE_CHECKING:
-    from agent.protocol.api.node_page import NodePage
+lazy from agent.protocol.api.node_page import NodePage
 
 logger = logging.getLogger(__name__)
 
@@ -44,11 +40,8 @@ class PendingNode:
     name: str
 
 
-T = TypeVar("T", bound=TargetNode)
-
-
 @dataclass(frozen=True)
-class RollingOp(Generic[T]):
+class RollingOp[T: TargetNode]:
     """Runs one operation on a sequence of nodes, and stops at the first failure."""
 
     verb: str
@@ -118,7 +111,7 @@ class RollingOp(Generic[T]):
                 async with asyncio.timeout(max(0.1, deadline - loop.time())):
                     page = await self.page(target)
                 problem = health_problem(self.verb, baseline, page, (loop.time() - sent_at) * 1000)
-            except (QuarterdeckError, TimeoutError):
+            except QuarterdeckError, TimeoutError:
                 problem = "does not respond"
             if problem is None or loop.time() >= deadline:
                 return problem

@@ -1,7 +1,5 @@
 """Checks the routes of a new spec against the contacts, hosts and checks of a mesh."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 

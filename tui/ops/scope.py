@@ -1,22 +1,24 @@
 """The options that all commands share, and the printing of notices on stderr."""
 
-from __future__ import annotations
+from __future__ import annotations  # noqa: TID251
 
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, TypedDict
+from typing import TypedDict
 
 import click
 
 from agent.system.home import Home
 from agent.text.suggested_commands import with_mesh_option
 from discovery.errors import Refused
-
-if TYPE_CHECKING:
-    from tui.client.client import Client
-    from tui.client.meshes.multi_mesh import MultiMeshClient
-    from tui.keys.signers import Signer
-    from tui.ops.sender import TargetResolver
+lazy from discovery.text import clean
+lazy from tui.client import attach
+lazy from tui.client.client import Client
+lazy from tui.client.meshes.attach_meshes import as_multi_mesh
+lazy from tui.client.meshes.mesh_dialer import MeshDialer
+lazy from tui.client.meshes.multi_mesh import MultiMeshClient
+lazy from tui.keys.signers import Signer, find_signer
+lazy from tui.ops.sender import TargetResolver
 
 SUGGESTED_MESH = "tui.ops.suggested_mesh"
 
@@ -70,8 +72,6 @@ class Scope:
 
     async def signer(self) -> Signer:
         """Returns the operator's key. It is loaded once, because that may ask for a passphrase."""
-        from tui.keys.signers import find_signer
-
         if not self._signers:
             self._signers.append(await find_signer(self.home, self.operator_key))
         return self._signers[0]
@@ -81,31 +81,23 @@ class Scope:
         return replace(self, operator_key=operator_key, _signers=[])
 
     def resolver(self) -> TargetResolver:
-        from tui.ops.sender import TargetResolver
-
         return TargetResolver(self.home, self.via, self.mesh, self.operator_key, print_notice)
 
     async def attach(self) -> Client:
         """Connects to an agent, chosen according to `--via` and `--mesh`."""
-        from tui.client.attach import attach
-
-        return await attach(self.home, self.via, self.mesh, self.operator_key, print_line=print_notice)
+        return await attach.attach(self.home, self.via, self.mesh, self.operator_key, print_line=print_notice)
 
     async def attach_across(self, *, quiet: bool = False) -> MultiMeshClient:
         """Connects to an agent, and returns a client that can also log in to other meshes, even with `--via`.
 
         With `quiet`, unreachable meshes are left for the caller to report.
         """
-        from tui.client.attach import attach, ssh_session_client
-        from tui.client.meshes.attach_meshes import as_multi_mesh
-        from tui.client.meshes.mesh_dialer import MeshDialer
-
-        client = await attach(
+        client = await attach.attach(
             self.home, self.via, self.mesh, self.operator_key, print_line=print_notice, quiet=quiet
         )
         meshes = as_multi_mesh(client, MeshDialer(self.home, self.operator_key, print_notice))
         # A session over ssh must not use the keys of the host that it runs on.
-        meshes.connections.is_frozen = ssh_session_client is not None
+        meshes.connections.is_frozen = attach.ssh_session_client is not None
         return meshes
 
 
@@ -127,8 +119,6 @@ def suggest_mesh(mesh: str) -> None:
 
 def format_notice(line: str) -> str:
     """Returns a line without control characters, and with `--mesh` in the commands that it suggests."""
-    from discovery.text import clean
-
     context = click.get_current_context(silent=True)
     if context is not None and SUGGESTED_MESH in context.meta:
         line = with_mesh_option(line, context.meta[SUGGESTED_MESH])

@@ -4,8 +4,6 @@ An operation is timestamped by the target's clock, and sent through the connecte
 refused, unreachable, or unknown if it may have arrived but there was no response.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time
@@ -56,7 +54,7 @@ MAX_CONCURRENT_OPS = 32
 """Maximum number of operations that one command sends concurrently."""
 TIMED_OUT = "timed_out"
 
-OnStage = Callable[[str], None]
+type OnStage = Callable[[str], None]
 """Progress callback of an operation. Receives `asking`, `signing`, `sent`, and finally the result, such as `done`."""
 
 

@@ -1,12 +1,9 @@
 """Waits for a service to reach a state, and keeps a failed restart or reload from spreading to further hosts."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time
 from collections.abc import Collection, Sequence
-from typing import TYPE_CHECKING
 
 from agent.protocol.lists.listing import Query
 from agent.protocol.lists.services import SERVICES, ListedService
@@ -15,9 +12,8 @@ from agent.text.formatting import mappings
 from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError
 from tui.ops.op_result import OpResult
-
-if TYPE_CHECKING:
-    from tui.client.client import Client
+lazy from tui.client.client import Client
+lazy from tui.model.ops.service_ref import find_service, is_daemon
 
 logger = logging.getLogger(__name__)
 
@@ -85,8 +81,6 @@ async def _watch_for_crash(client: Client, host: str, name: str) -> ListedServic
 
 async def read_service_row(client: Client, host: str, name: str) -> ListedService | None:
     """Returns the row of the daemon, unit or container from its node; None if the node has none of that name."""
-    from tui.model.ops.service_ref import find_service, is_daemon
-
     if not is_daemon(name):
         units = (name.removeprefix("unit:"),) if name.startswith("unit:") else ()
         listing = await client.fetch(SERVICES, Query(nodes=(host,), all=True, units=units))

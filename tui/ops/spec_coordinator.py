@@ -5,19 +5,14 @@ moment, and the mesh keeps only one. If all clients use the same host, that host
 retried.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 from discovery.errors import QuarterdeckError
 from tui.ops.apply_spec import ApplyResult, CurrentSpec, SpecTarget, send_spec
-
-if TYPE_CHECKING:
-    from tui.keys.signers import Signer
-    from tui.ops.condition import Condition
+lazy from tui.keys.signers import Signer
+lazy from tui.ops.condition import Condition
 
 logger = logging.getLogger(__name__)
 

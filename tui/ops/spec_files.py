@@ -1,7 +1,5 @@
 """Specs on the operator's machine: the saved copies, and the editor for drafts."""
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import os
@@ -13,6 +11,7 @@ from agent.protocol.saved_specs import saved_spec_name
 from agent.system.files.small_files import locked_folder
 from agent.system.home.home import Home, write_private
 from discovery.errors import LocalError
+lazy from tui.client import attach
 
 logger = logging.getLogger(__name__)
 
@@ -59,8 +58,6 @@ def save_copy(home: Home | None, mesh: str, text: str) -> str:
 
     Returns a warning if that fails, else an empty string.
     """
-    from tui.client import attach
-
     if home is None or attach.ssh_session_client is not None:
         logger.debug("no copy of the spec: this session has no configuration folder")
         return ""

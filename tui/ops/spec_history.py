@@ -1,24 +1,20 @@
 """Reads which specs were applied to a mesh, and the text of each."""
 
-from __future__ import annotations
+from __future__ import annotations  # noqa: TID251
 
-from dataclasses import dataclass
-from typing import TYPE_CHECKING
+import msgspec
 
 from agent.protocol.lists.listing import Query
 from agent.protocol.lists.specs import SPECS, ListedSpec
 from discovery.errors import Refused, RemoteError
 from tui.ops.find_by_id import find_id
-
-if TYPE_CHECKING:
-    from tui.client.client import Client
+lazy from tui.client.client import Client
 
 PREVIOUS = "previous"
 """Keyword that selects the previous spec. It can't collide with an id, because ids have no I, O or U."""
 
 
-@dataclass(frozen=True)
-class SpecHistory:
+class SpecHistory(msgspec.Struct, frozen=True):
     """The specs that were applied to a mesh, newest first, with a client for fetching their text."""
 
     client: Client

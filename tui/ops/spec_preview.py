@@ -3,8 +3,6 @@
 Scripts need this preview too, so it is outside the package `prepare`, which is slow to import.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from dataclasses import dataclass

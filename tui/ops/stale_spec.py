@@ -1,10 +1,8 @@
 """Protects the active spec from outdated copies: the check of `--base`, and the search for reverted changes."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from agent.chain.admin.admin_rules import SPECS_MAX
 from agent.spec.parser import read_spec
@@ -14,12 +12,10 @@ from tui.model.spec.spec_reverts import Entries, entries_of, find_reverts
 from tui.ops.edit_marker import is_edit_id
 from tui.ops.find_by_id import find_id, ids_like
 from tui.ops.spec_history import SpecHistory, read_history
-
-if TYPE_CHECKING:
-    from agent.protocol.lists.specs import ListedSpec
-    from agent.spec.spec_file import FleetSpec
-    from tui.keys.signers import Signer
-    from tui.ops.apply_spec import CurrentSpec, SpecTarget
+lazy from agent.protocol.lists.specs import ListedSpec
+lazy from agent.spec.spec_file import FleetSpec
+lazy from tui.keys.signers import Signer
+lazy from tui.ops.apply_spec import CurrentSpec, SpecTarget
 
 logger = logging.getLogger(__name__)
 

@@ -1,7 +1,5 @@
 """Stores a secret or a contact in the mesh, encrypting its value for the receiving host."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 

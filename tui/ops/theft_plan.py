@@ -4,8 +4,6 @@ What a node says about itself today can only get that node removed. Everything e
 the key that each node reported first.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 

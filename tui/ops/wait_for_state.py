@@ -1,7 +1,5 @@
 """Waits for a node to reach a state after an operation, as `--wait` requests."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -18,6 +16,9 @@ from tui.client.meshes.mesh_config import local_agents
 from tui.keys.known_hosts import KnownHosts
 from tui.ops.scope import Scope, print_notice
 from tui.ops.sender import POLL_EVERY_S, Target
+lazy from agent.views.fleet.node_row import NodeRow
+lazy from tui.client.dial.any_host import attach_any
+lazy from tui.client.dial.mesh_relay import MeshRelay
 
 logger = logging.getLogger(__name__)
 
@@ -130,7 +131,6 @@ async def wait_for_node(client: Client, text: str, wanted: str, timeout_s: float
 def _has_state(row: ListedNode | None, wanted: str, old_incarnation: int | None) -> bool:
     if row is None:
         return wanted == "gone"
-    from agent.views.fleet.node_row import NodeRow
 
     if old_incarnation is not None and row.incarnation == old_incarnation:
         return False
@@ -154,9 +154,6 @@ async def _connect_to_observer(home: Home, target: Target, operator_key: Path | 
     for candidates in (other_hosts, hosts):
         if not candidates:
             continue
-        from tui.client.dial.any_host import attach_any
-        from tui.client.dial.mesh_relay import MeshRelay
-
         with log_and_ignore(logger, "connecting to a known host", QuarterdeckError):
             relay = MeshRelay(home, operator_key, target.mesh)
             return await attach_any(home, candidates, operator_key, {target.mesh}, relay=relay)

@@ -1,7 +1,5 @@
 """Fetches context for a new alert from other nodes, such as recent changes, log lines or a dead host's last metrics."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Collection, Mapping
@@ -29,7 +27,7 @@ from agent.protocol.lists.changes import CHANGES
 from agent.protocol.lists.checks import CHECKS, DOWN, UP, ListedCheck, ports_of
 from agent.protocol.lists.disks import DISKS, DU, FILLING, FULL, STATE_PHRASES
 from agent.protocol.lists.failures import FAILURES
-from agent.protocol.lists.list_spec import ListSpec, R
+from agent.protocol.lists.list_spec import Listed, ListSpec
 from agent.protocol.lists.listing import Listing, Query
 from agent.protocol.lists.problem import CUT_OFF, DEAD
 from agent.protocol.lists.services import SERVICES, ListedService
@@ -117,7 +115,7 @@ class _Lookups:
             return [self._largest_files, self._hosts_with_same_share, *changes]
         return [self._oom_kill, self._log_line, self._find_checks_on_ports, *changes]
 
-    async def _rows(self, spec: ListSpec[R], query: Query) -> list[R]:
+    async def _rows[R: Listed](self, spec: ListSpec[R], query: Query) -> list[R]:
         async def gather() -> list[R]:
             listing = await self._sources.gather(spec, query)
             # `with_details` cleans each finished line. Cleaning here would leave the `[31m` of a colour code behind.
@@ -129,7 +127,7 @@ class _Lookups:
         await asyncio.wait([self.requests[key]])  # unlike a plain await, doesn't pass a cancellation on
         return self.requests[key].result()
 
-    async def _context_rows(self, spec: ListSpec[R]) -> list[R]:
+    async def _context_rows[R: Listed](self, spec: ListSpec[R]) -> list[R]:
         """Fetches the brief form of the list `spec` from the alert's host. Returns [] on an error or a timeout."""
         try:
             async with asyncio.timeout(CONTEXT_WAIT_S):

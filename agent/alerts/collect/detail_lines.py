@@ -1,7 +1,5 @@
 """Formats the lines that a notification adds about an alert's likely cause. Pure."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from pathlib import PurePosixPath

@@ -1,7 +1,5 @@
 """Deduplicates failure rows before alert rules see them, so that a crash loop alerts only once. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from agent.alerts.records.alert_record import Alert

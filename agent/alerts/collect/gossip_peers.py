@@ -1,7 +1,5 @@
 """Gives the alert pipeline liveness information from gossip, and probes other nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

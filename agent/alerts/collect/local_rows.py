@@ -1,7 +1,5 @@
 """Returns rows of this node's own mesh as they change, and knows which nodes are in planned work."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import NamedTuple

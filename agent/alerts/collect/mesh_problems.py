@@ -1,7 +1,5 @@
 """Converts the row of another mesh into the problem that alert rules evaluate. Pure."""
 
-from __future__ import annotations
-
 from agent.protocol.lists.problem import MESH_LOST, Problem, same_row_key, with_reason
 from agent.views.fleet.meshes import MeshRow
 from discovery.wording import counted, span_text

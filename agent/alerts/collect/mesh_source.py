@@ -1,7 +1,5 @@
 """Reads the status of other meshes for alerts, and checks whether a local fault makes one unreachable."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -4,8 +4,6 @@ A poll wakes every host. So a view whose changes the hosts announce is polled of
 and otherwise rarely, in case a change wasn't announced.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from math import inf
 

@@ -1,7 +1,5 @@
 """Fetches the data for alert rules that gossip doesn't carry: other meshes, and lists such as services."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable, Collection, Iterable, Sequence

@@ -1,7 +1,5 @@
 """The rows on which alert rules are evaluated."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from typing import NamedTuple
 
@@ -9,7 +7,7 @@ from agent.views.fleet.meshes import MeshRow
 from agent.views.fleet.node_row import NodeRow
 from agent.views.tables.polled_rows import ReportedRow
 
-ViewRow = NodeRow | MeshRow | ReportedRow
+type ViewRow = NodeRow | MeshRow | ReportedRow
 """A node, a mesh, or a row of a list."""
 
 

@@ -4,8 +4,6 @@ The store holds access tokens and encryption keys, so it is never written to dis
 messages, as `sessions.py` describes.
 """
 
-from __future__ import annotations
-
 import gc
 import json
 from typing import Any
@@ -55,7 +53,7 @@ class AppriseStore(PersistentStore):
         entries = {key: entry for key, entry in self._cache.items() if entry and entry.persistent}
         try:
             return json.dumps(entries, cls=CacheJSONEncoder) if entries else ""
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             return ""
 
     def end_session(self) -> None:

@@ -4,8 +4,6 @@ Each receiver has its own queue, so a slow receiver blocks no other. A queue's c
 records on every pass, so the next notifier finds the same notices after a failover.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Container, Iterable
 from typing import NamedTuple
@@ -31,6 +29,7 @@ from agent.protocol.lists.problem import DEAD, MESH_LOST
 from agent.spec.alert_rules import AlertRule, reminder_ms
 from discovery.backoff import Backoff
 from discovery.time_units import DAY_S
+lazy from agent.alerts.deliver.explanation import contact_decisions, timeline
 
 logger = logging.getLogger(__name__)
 
@@ -124,8 +123,6 @@ class Delivery:
 
         If the alert hasn't fired yet, `pending` is the reason.
         """
-        from agent.alerts.deliver.explanation import contact_decisions, timeline  # late: rarely needed
-
         router = self._new_router()
         state = self._tracker.state
         decisions = {name_of(each): decision for each, decision in self._decisions.get(alert.id, {}).items()}

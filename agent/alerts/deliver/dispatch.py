@@ -1,7 +1,5 @@
 """Makes one delivery attempt, after verifying that the nodes which the message reports as down still don't respond."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

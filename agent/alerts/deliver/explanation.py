@@ -3,8 +3,6 @@
 Nothing is decided here. The reasons come from the last routing pass, and from the alert's record once it is closed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 
 from agent.alerts.records import holds

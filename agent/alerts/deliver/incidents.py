@@ -1,7 +1,5 @@
 """Adapts the URL of an incident service, such as PagerDuty, to one alert: its key, severity and host."""
 
-from __future__ import annotations
-
 import json
 import logging
 from collections.abc import Mapping
@@ -9,6 +7,8 @@ from typing import Any
 from urllib.parse import quote, unquote, urlencode
 
 import requests
+lazy from apprise.plugins.jira import JIRA_API_LOOKUP
+lazy from apprise.plugins.opsgenie import OPSGENIE_API_LOOKUP
 
 from agent.alerts.records.send_attempt import SendRequest
 
@@ -68,9 +68,6 @@ def close_by_alias(service: Any, scheme: str, note: str) -> bool:
 
     Both have the same HTTP API, which identifies the incident by `service.alias`.
     """
-    from apprise.plugins.jira import JIRA_API_LOOKUP
-    from apprise.plugins.opsgenie import OPSGENIE_API_LOOKUP
-
     api = (OPSGENIE_API_LOOKUP if scheme == "opsgenie" else JIRA_API_LOOKUP)[service.region_name]
     try:
         response = requests.post(

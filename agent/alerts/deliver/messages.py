@@ -1,7 +1,5 @@
 """Formats notifications for a phone screen: what and where in the title, and the cause in the text. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from msgspec.structs import replace

@@ -4,8 +4,6 @@ This process sends `json://` itself. Apprise takes much memory, so it runs in a 
 ends after sending.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import logging
@@ -52,7 +50,7 @@ PING_S = 12.0
 READ_BYTES = 4096
 APPRISE_TYPES = {"firing": "failure", "over": "success", "test": "info"}
 """Apprise's names for the kinds of notifications."""
-Connected = Callable[[], Awaitable[object]]
+type Connected = Callable[[], Awaitable[object]]
 """Runs when the receiver has taken a connection, before anything is sent; for a program, before its start. May raise
 ReceiverProblem."""
 _sessions = Sessions()

@@ -1,7 +1,5 @@
 """Sends heartbeats to the contacts that were added with `--ping`, so that an external service notices an outage."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import logging
@@ -12,6 +10,7 @@ from collections.abc import Callable, Mapping
 from agent.alerts.route.receivers import ReceiverProblem, Receivers
 from agent.chain.admin.secrets import Contact
 from agent.system.runtime.tasks import Tasks
+lazy from agent.alerts.deliver.notifiers import ping
 
 logger = logging.getLogger(__name__)
 
@@ -60,8 +59,6 @@ class Pings:
         while True:
             next_s = time.monotonic() + POLL_EVERY_S
             if self._is_sender():
-                from agent.alerts.deliver.notifiers import ping  # late: only the sender needs it
-
                 began_s = time.monotonic()
                 next_s = began_s + min(interval_s, RETRY_S)
                 try:

@@ -1,7 +1,5 @@
 """Messages, and the per-receiver state of their delivery. Pure."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, field
 from typing import NamedTuple

@@ -5,8 +5,6 @@ that its URL names, and `cups://` writes to a local socket. Unlike a list of suc
 that Apprise adds later.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

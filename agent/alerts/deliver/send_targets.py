@@ -1,7 +1,5 @@
 """Tracks delivery to each recipient of one URL. Apprise itself only reports whether all recipients succeeded."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import smtplib

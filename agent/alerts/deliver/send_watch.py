@@ -1,7 +1,5 @@
 """Finds out why an Apprise delivery failed, by observing the HTTP responses and the exceptions that Apprise catches."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import json
@@ -81,7 +79,7 @@ def failure_of_response(response: requests.Response, url: str) -> SendFailure:
     text = next(response.iter_content(RESPONSE_BYTES_MAX), b"").decode("utf-8", "replace").strip()
     try:
         body = json.loads(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         # Short plain text is an error message; an HTML page isn't.
         body = {"error": text} if "<" not in text and len(text) < 100 else {}
     body = body if isinstance(body, dict) else {}

@@ -1,7 +1,5 @@
 """Keeps each contact's Apprise store in the agent's memory, so that a service such as Matrix logs in only once."""
 
-from __future__ import annotations
-
 import hashlib
 
 STORE_PREFIX = "store: "

@@ -1,7 +1,5 @@
 """Breaks an alert's one-line text, which tables and programs use, into short lines for a phone. Pure."""
 
-from __future__ import annotations
-
 import re
 
 _CLAUSES = {

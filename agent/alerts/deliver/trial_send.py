@@ -1,7 +1,5 @@
 """Sends the notification of `qd alerts --test` to the receivers that a real alert would reach now."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable, Sequence
 

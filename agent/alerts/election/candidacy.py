@@ -1,7 +1,5 @@
 """Publishes which alerts this node can send, and keeps track of the other nodes that can."""
 
-from __future__ import annotations
-
 import logging
 import math
 import time

@@ -9,8 +9,6 @@ silences, and couldn't record its notifications. Such a host ranks after the oth
 lower still.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Container, Iterable, Sequence
 from heapq import nsmallest
 from typing import NamedTuple

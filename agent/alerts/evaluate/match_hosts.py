@@ -1,7 +1,5 @@
 """Finds the hosts that a match belongs to, for the `on` of routes and maintenance windows. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -3,8 +3,6 @@
 A row is evaluated when it changes. Only conditions on metrics and ages are also evaluated periodically.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from math import inf
 

@@ -3,8 +3,6 @@
 Each list declares its own problems. The problems of nodes are defined here, and those of meshes in `mesh_problems`.
 """
 
-from __future__ import annotations
-
 from agent.alerts.collect.mesh_problems import mesh_problem
 from agent.alerts.collect.view_row import ViewRow
 from agent.alerts.records.alert_record import FUTURE_MS, Alert

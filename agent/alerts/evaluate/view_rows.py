@@ -1,10 +1,8 @@
 """Evaluates all rules of one view on its rows, and passes the matches to the next stage. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from math import inf
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 from agent.alerts.collect.view_row import ViewRow
 from agent.alerts.evaluate.matchers import RuleMatcher, has_current_state
@@ -28,7 +26,6 @@ RECOVERED_AFTER_MS = 5_000
 """Time for which a service must run before its alert resolves. A broken program also runs for a moment."""
 START_TIMEOUT_S = 90.0
 """Seconds that a service may take to start, if the spec doesn't say."""
-RowType = TypeVar("RowType", bound=ViewRow)
 
 
 class MatchSink(Protocol):
@@ -44,7 +41,7 @@ class MatchSink(Protocol):
     def group_of(self, key: AlertKey) -> AlertKey: ...
 
 
-class ViewRows(Generic[RowType]):
+class ViewRows[RowType: ViewRow]:
     """Holds the rows of one view, and evaluates the view's rules.
 
     `start_timeouts_s` has each daemon's start timeout.

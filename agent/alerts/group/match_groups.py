@@ -4,8 +4,6 @@ When a node dies, a rule on daemons matches each of the node's daemons. When thi
 nodes matches all other nodes. Either set becomes a single match.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Container
 from typing import Protocol
@@ -17,7 +15,7 @@ from agent.protocol.lists.problem import Problem
 logger = logging.getLogger(__name__)
 
 
-Place = Callable[[AlertKey, Problem, Now], tuple[AlertKey, Problem] | None]
+type Place = Callable[[AlertKey, Problem, Now], tuple[AlertKey, Problem] | None]
 """Maps a matching row to the key and problem of its group. None leaves the row's grouping unchanged for now."""
 
 

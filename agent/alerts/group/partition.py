@@ -4,8 +4,6 @@ A node that loses its uplink sees all other nodes die. So a death counts only wh
 nodes still respond.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Collection, Mapping
 from itertools import pairwise

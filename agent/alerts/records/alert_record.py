@@ -5,8 +5,6 @@ notifier writes the record before it sends the first notification, and again aft
 between, the next notifier sends that notification again, under the same id.
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 from collections.abc import Iterable, Iterator, Mapping
@@ -55,10 +53,10 @@ ID_CHARS = 8
 STATE_CHARS = 32
 FLOOD_PREFIX = "services of "
 
-AlertKey = tuple[str, str]
+type AlertKey = tuple[str, str]
 """Identifies what an alert is about: (rule name, row id)."""
-ShortText = Annotated[str, Meta(max_length=256)]
-UnixMs = Annotated[int, Meta(ge=0, le=2**53)]
+type ShortText = Annotated[str, Meta(max_length=256)]
+type UnixMs = Annotated[int, Meta(ge=0, le=2**53)]
 
 
 class Scope(msgspec.Struct, frozen=True, omit_defaults=True):

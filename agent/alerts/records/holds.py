@@ -1,7 +1,5 @@
 """The reasons for holding a notification, and what ends each. The manual lists them too."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from agent.protocol.lists.alerts import FLAPPING_REASON

@@ -1,7 +1,5 @@
 """The current time as a value, which is passed through the alert pipeline so that its stages never read a clock."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 NEVER = float("inf")

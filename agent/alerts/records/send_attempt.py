@@ -1,11 +1,10 @@
 """The request and the failure of one delivery attempt. Failure reasons never quote the URL, which is a secret. Pure."""
 
-from __future__ import annotations
-
 import math
 import re
 from typing import Literal
 from urllib.parse import unquote
+lazy from email.utils import mktime_tz, parsedate_tz
 
 import msgspec
 
@@ -87,14 +86,12 @@ def retry_after_s(header: str, now_s: float) -> float | None:
     try:
         seconds = float(header)
     except ValueError:
-        from email.utils import mktime_tz, parsedate_tz  # late: few services send a date
-
         try:
             date = parsedate_tz(header)
             if date is None:
                 return None
             seconds = mktime_tz(date) - now_s
-        except (ValueError, OverflowError):
+        except ValueError, OverflowError:
             return None
     return None if math.isnan(seconds) else min(max(0.0, seconds), RETRY_AFTER_MAX_S)
 

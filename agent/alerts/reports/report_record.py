@@ -4,8 +4,6 @@ A sender claims a report after connecting to the service and before sending, and
 sender dies after claiming, the alert tally is unchanged, so the next report covers that period too.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 from collections.abc import Iterable, Mapping

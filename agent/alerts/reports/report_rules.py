@@ -1,7 +1,5 @@
 """Finds why a contact can't get reports. Pure."""
 
-from __future__ import annotations
-
 from agent.protocol.ops.secret_args import SCHEDULE_CHARS, ReportTimes
 from agent.secrets.contact_url import INCIDENT_SERVICES
 from agent.spec.schedule import check_schedule, check_timezone

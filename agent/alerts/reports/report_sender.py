@@ -1,7 +1,5 @@
 """Sends the reports to one contact, for as long as this node is the sender."""
 
-from __future__ import annotations
-
 import logging
 import math
 import time

@@ -1,7 +1,5 @@
 """Fetches the data for a report, and detects when sending should be postponed."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

@@ -1,7 +1,5 @@
 """Formats a scheduled report for a phone screen. Pure."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
@@ -115,7 +113,7 @@ def _fitted_lines(sections: list[Section], state: str, period_heading: str, foot
     """Lays out the report's four sections, shortening them until the report fits in one notification."""
     shown = [min(LINES_MAX, len(section.lines)) for section in sections]
     while True:
-        problems, notes, fired, patched = map(_lines, sections, shown)
+        problems, notes, fired, patched = map(_lines, sections, shown, strict=True)
         lines = [state, *problems, *notes, period_heading, *fired, *patched, footer]
         fits = len(lines) <= LINES_MAX and len("\n".join(lines)) <= TEXT_CHARS
         if fits or not any(shown):

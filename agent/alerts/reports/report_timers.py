@@ -1,7 +1,5 @@
 """Keeps a timer for each contact that was added with `--report`. Only the sender loads the code that makes a report."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """Persists the result of this node's last delivery attempt to each contact."""
 
-from __future__ import annotations
-
 from collections.abc import Container
 
 import msgspec

@@ -1,7 +1,5 @@
 """Tests the deadlines for which notifications wait. Pure."""
 
-from __future__ import annotations
-
 from agent.alerts.records.alert_record import FUTURE_MS
 from agent.alerts.records.moment import NEVER, Now
 

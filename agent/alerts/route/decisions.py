@@ -1,7 +1,5 @@
 """The decisions of a routing pass, and their wording for `qd alerts show` and the debug log. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple
 
@@ -22,7 +20,7 @@ class Skip(NamedTuple):
     why: str
 
 
-Decision = str | Hold | Skip
+type Decision = str | Hold | Skip
 """The kind of notification to send (FIRING, WORSE or RESOLVED), a reason to wait, or a reason to send nothing."""
 
 

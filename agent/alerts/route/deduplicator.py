@@ -1,7 +1,5 @@
 """Ensures that a receiver is notified once per cause, however many rules match that cause. Pure."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Collection, Iterable
 

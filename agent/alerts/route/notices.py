@@ -1,7 +1,5 @@
 """The output of routing: a notice is one notification that is due for one alert and one receiver. Pure."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 from zlib import crc32
 

@@ -4,8 +4,6 @@ Contacts are stored in the mesh, or in files in `config/contacts/` with one URL 
 contact with the same name.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -3,10 +3,7 @@
 Deduplication and delivery both get an alert's receivers from here. `timetable` adds the spec's routes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
@@ -16,11 +13,9 @@ from agent.alerts.route.receivers import PROGRAM, Receiver
 from agent.alerts.route.scopes import scopes_of
 from agent.alerts.track.tracker import SOON_S, AlertTracker
 from agent.spec.alert_rules import AlertRule, is_url, severity_of
+lazy from agent.alerts.route.timetable import Timetable
 
-if TYPE_CHECKING:
-    from agent.alerts.route.timetable import Timetable
-
-ReceiversFor = Callable[[AlertRule], Iterable[Receiver]]
+type ReceiversFor = Callable[[AlertRule], Iterable[Receiver]]
 """Resolves a rule's `to` and `run` to URLs and programs."""
 
 
@@ -46,7 +41,6 @@ class Router:
         rule = self._tracker.rule(rule_name)
         if rule is None or rule.routing is None:
             return None
-        from agent.alerts.route.timetable import Timetable  # late: most meshes have no routes
 
         scopes = scopes_of(self._tracker, alert)
         if rule_name != alert.name:

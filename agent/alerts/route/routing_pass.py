@@ -3,8 +3,6 @@
 A receiver gets an alert's resolved notification only after the firing notification.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Collection, Container
 

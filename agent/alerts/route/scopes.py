@@ -1,7 +1,5 @@
 """Finds the hosts and checks that an alert is about, for routes and severity. Pure."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from agent.alerts.evaluate.match_hosts import host_ids_of, selectable

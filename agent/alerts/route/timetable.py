@@ -3,8 +3,6 @@
 Everything follows from the spec, the alert's record and the wall clock, so a failover changes no time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

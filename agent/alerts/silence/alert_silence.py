@@ -1,7 +1,5 @@
 """Builds and parses the filter expression (locator) of a silence that applies to a single alert. Pure."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 

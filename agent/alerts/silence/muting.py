@@ -1,7 +1,5 @@
 """Knows which alerts are muted: by an operator's silence, or because their node is in planned work. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable, Mapping, Sequence
 
 from agent.alerts.collect.view_row import ViewRow
@@ -15,7 +13,7 @@ from agent.views.fleet.node_row import NodeRow
 
 PLANNED_GRACE_S = 30.0
 """Time after a drain, maintenance or update during which the node's alerts stay muted."""
-RowsBehind = Sequence[tuple[str, Mapping[str, ViewRow | None]]]
+type RowsBehind = Sequence[tuple[str, Mapping[str, ViewRow | None]]]
 """The rows grouped into one alert. Each entry is (subject, the row and its node's row by view name)."""
 
 

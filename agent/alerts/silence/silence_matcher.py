@@ -1,7 +1,5 @@
 """Matches alerts against operators' silences. Pure."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
@@ -15,6 +13,7 @@ from agent.views.filters.locator import FindHost, Locator, Predicate, parse
 from agent.views.filters.row_filter import compile_filter
 from agent.views.registry import VIEWS, LocatorError, parse_locator
 from discovery.time_units import DAY_MS
+lazy from agent.views.lists.alerts import AlertRow
 
 logger = logging.getLogger(__name__)
 
@@ -100,8 +99,6 @@ class SilenceMatcher:
             return True
         row = rows.get(self._view)
         if self._view == "alerts":
-            from agent.views.lists.alerts import AlertRow  # late: most meshes have no such silence
-
             node = getattr(rows.get("fleet"), "name", None)
             about = {"id": alert_id, "name": name, "subject": subject, "node": node}
             about["node_id"] = getattr(rows.get("fleet"), "id", None)

@@ -3,8 +3,6 @@
 A window follows from the spec and the clock alone, so every notifier agrees on it without stored state.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable
 from math import inf

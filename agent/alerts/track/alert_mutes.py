@@ -1,7 +1,5 @@
 """Decides whether a silence, a maintenance window or planned work mutes a given alert. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """Moves the times of alerts with a step of the clock. Pure."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from msgspec.structs import asdict, replace

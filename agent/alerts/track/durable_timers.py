@@ -4,8 +4,6 @@ A restart can interrupt a timer in two ways: the notifier and its standby lose t
 disappears while the agent that reports it is starting. The timer resumes if the problem is soon seen again.
 """
 
-from __future__ import annotations
-
 import logging
 import zlib
 from collections.abc import Container, Iterable

@@ -4,8 +4,6 @@ A flood forms only when its first service is due to fire, so services that recov
 resolves when the last of its services has recovered.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from itertools import count
 
@@ -26,7 +24,7 @@ REJOIN_S = 180.0
 """Time that a new notifier needs to find the services of a firing flood again. Crash loops take that long to detect."""
 NAMES_MAX = 20
 
-_Starts = dict[AlertKey, int]
+type _Starts = dict[AlertKey, int]
 """The Unix time at which each pending row began to match."""
 
 

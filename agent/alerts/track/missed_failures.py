@@ -1,7 +1,5 @@
 """Fires alerts for heartbeat checks that failed and recovered again between two polls. Pure."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 

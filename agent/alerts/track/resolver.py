@@ -4,8 +4,6 @@ Alerts poll filtered lists that omit healthy rows, so a missing row proves nothi
 has the row if the object has recovered or is ignored, and doesn't if the object was removed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Container, Iterable, Mapping
 
 from msgspec.structs import replace

@@ -4,8 +4,6 @@ The spec's routes apply at once, but the alert about a removed check or an ignor
 Without a pause, the new routes would send that obsolete alert to contacts that it was never meant for.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 

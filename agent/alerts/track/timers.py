@@ -3,8 +3,6 @@
 Only changed matches and expired timers are processed, so the cost doesn't grow with the size of the mesh.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterable
 from itertools import pairwise

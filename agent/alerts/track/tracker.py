@@ -4,8 +4,6 @@ The notifier and its standby both run a tracker, so that pending timers survive 
 records and sends. `wiring.alert_loop` does the I/O.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Detects firing alerts whose problem has become more severe. Pure."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Container, Mapping
 

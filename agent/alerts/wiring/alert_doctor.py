@@ -1,7 +1,5 @@
 """Builds the result that `qd doctor` shows for alerting."""
 
-from __future__ import annotations
-
 import shlex
 from collections import Counter
 from collections.abc import Container, Iterable, Mapping
@@ -11,6 +9,8 @@ from agent.protocol.api.doctor import DoctorCheck
 from agent.spec.alert_rules import AlertRule, ReceiverNeeds
 from agent.spec.spec_file import FleetSpec
 from discovery.wording import counted
+lazy from agent.alerts.evaluate.matchers import can_never_fire
+lazy from agent.spec.route_rules import broken_routes
 
 
 def check_alerting(
@@ -40,8 +40,6 @@ def check_alerting(
 
 
 def _rule_errors(rules: Iterable[AlertRule]) -> list[str]:
-    from agent.alerts.evaluate.matchers import can_never_fire  # late: loads agent.views
-
     reasons = {rule.name: can_never_fire(rule) for rule in rules}
     return [f"{name}: never fires: {reason}" for name, reason in reasons.items() if reason]
 
@@ -65,6 +63,5 @@ def check_routes(spec: FleetSpec, contacts: Container[str]) -> list[DoctorCheck]
     """Returns a `qd doctor` failure for each removed contact in a route."""
     if not spec.route:
         return []
-    from agent.spec.route_rules import broken_routes  # late: most meshes have no routes
 
     return [{"what": "routes", "ok": False, "text": text} for text in broken_routes(spec.route, contacts)]

@@ -3,8 +3,6 @@
 All decisions are made by `AlertTracker` and `Delivery`, which are pure.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

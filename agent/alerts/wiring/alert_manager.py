@@ -3,14 +3,14 @@
 Starts the alert loop if this node is elected. Nothing runs without an `[[alert]]` in the spec or a contact.
 """
 
-from __future__ import annotations
+from __future__ import annotations  # noqa: TID251
 
 import asyncio
 import logging
 import time
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 from msgspec.structs import replace
 
@@ -53,10 +53,9 @@ from agent.system.runtime.tasks import Tasks
 from agent.system.runtime.ticker import fallback_tick
 from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError, Refused
-
-if TYPE_CHECKING:
-    from agent.alerts.deliver.delivery import Delivery
-    from agent.alerts.track.tracker import AlertTracker
+lazy from agent.alerts.deliver.delivery import Delivery
+lazy from agent.alerts.deliver.trial_send import send_rule_test
+lazy from agent.alerts.track.tracker import AlertTracker
 
 logger = logging.getLogger(__name__)
 
@@ -558,8 +557,6 @@ class AlertManager:
 
     async def send_test(self, name: str) -> AlertTestResponse:
         """Sends a test notification to the receivers that an alert of this rule would reach now."""
-        from agent.alerts.deliver.trial_send import send_rule_test  # late: loads agent.views
-
         nodes = () if self._loop is None else self._loop.tracker.views["fleet"].rows.values()
         checks = [check.name for check in self.fleet_spec.check]
         return await send_rule_test(self._context, self.contacts, self.spec[name], nodes, checks)

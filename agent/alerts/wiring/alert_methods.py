@@ -1,7 +1,5 @@
 """Handles the agent's RPC methods about alerts."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Mapping, Sequence
 
@@ -44,6 +42,7 @@ from discovery.errors import LocalError, Refused
 from discovery.links import Link
 from discovery.member import Member
 from discovery.rpc import Empty
+lazy from agent.alerts.deliver.messages import alert_title, title_of
 
 TEST_RELAY_S = 75.0
 OTHER_MESH_S = 2.5
@@ -203,8 +202,6 @@ class AlertMethods:
         ], responses.missing
 
     def _about_rule(self, listed: ListedAlert) -> Row:
-        from agent.alerts.deliver.messages import alert_title, title_of  # late: loads the views
-
         rule = self._alerts.spec.get(listed.name)
         alert = self._alerts.known_alerts.alerts.get(listed.id)
         quotes = self._alerts.may_quote(listed.name, alert)
@@ -259,7 +256,7 @@ class AlertMethods:
             missing.append(found.missing.fields())
         return Responses(missing=Unanswered.read(*missing))
 
-    async def watch(self, link: Link, request: WatchRequest) -> AsyncGenerator[WatchFrame, None]:
+    async def watch(self, link: Link, request: WatchRequest) -> AsyncGenerator[WatchFrame]:
         """Streams live status updates to a console, adding the current alert summary to each."""
         async for frame in self._frames(link, request):
             yield self.with_alerts(frame)

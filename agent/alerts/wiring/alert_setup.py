@@ -1,11 +1,8 @@
 """Sets up the alerts of a node: the manager, and the parts that only a notifying node loads."""
 
-from __future__ import annotations
-
 import functools
 import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from agent.alerts.election.candidacy import Candidacy
 from agent.alerts.wiring.alert_manager import AlertManager
@@ -19,13 +16,14 @@ from agent.protocol.ops.secret_args import ReportTimes
 from agent.rpc.nodes.member_rows import MemberRows
 from agent.system.runtime.shutdown import Shutdown
 from discovery.gossip_pool import GossipPool
-
-if TYPE_CHECKING:
-    from agent.alerts.collect.local_rows import LocalRows
-    from agent.alerts.collect.remote_rows import RemoteRows
-    from agent.alerts.reports.report_sender import ReportSender
-    from agent.alerts.reports.report_sources import ReportSources
-    from agent.alerts.wiring.alert_loop import AlertLoop
+lazy from agent.alerts.collect.gossip_peers import GossipPeers
+lazy from agent.alerts.collect.local_rows import LocalRows
+lazy from agent.alerts.collect.remote_rows import RemoteRows
+lazy from agent.alerts.group.inhibitor import LocalNode
+lazy from agent.alerts.reports.report_sender import ReportSender
+lazy from agent.alerts.reports.report_sources import ReportSources
+lazy from agent.alerts.wiring.alert_loop import AlertLoop
+lazy from agent.alerts.wiring.timer_store import TimerStore
 
 BACK_WITHIN_S = 180.0
 """Default time after this agent's start that other nodes get to come up before they are reported as down."""
@@ -56,16 +54,9 @@ def make_alerts(
 
     @functools.cache
     def rows() -> LocalRows:
-        from agent.alerts.collect.local_rows import LocalRows  # late: only notifiers need agent.views
-
         return LocalRows(pool.swim, view, inventory, turns)
 
     def make_loop(alerts: AlertManager) -> AlertLoop:
-        from agent.alerts.collect.gossip_peers import GossipPeers
-        from agent.alerts.group.inhibitor import LocalNode
-        from agent.alerts.wiring.alert_loop import AlertLoop  # late, as above
-        from agent.alerts.wiring.timer_store import TimerStore
-
         local_node = LocalNode(
             context.mesh, context.id, context.name, pool.swim.local.record.is_host, settled_at
         )
@@ -73,8 +64,6 @@ def make_alerts(
         return AlertLoop(alerts, local_node, peers, rows(), others(), TimerStore(chains))
 
     def make_sender(alerts: AlertManager, name: str, times: ReportTimes, added_ms: int) -> ReportSender:
-        from agent.alerts.reports.report_sender import ReportSender  # late, as above
-
         return ReportSender(alerts, chains.replicas, report_sources(), name, times, added_ms)
 
     candidacy = Candidacy(pool, life, inventory, context.start_ms)

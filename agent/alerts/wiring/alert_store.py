@@ -1,7 +1,5 @@
 """Reads and writes the alert records of the replicated log, and keeps them in memory while the disk is slow or full."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Container, Iterable

@@ -1,7 +1,5 @@
 """Handles the agent's RPC methods for listing and testing contacts."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 
@@ -29,6 +27,7 @@ from discovery.errors import Refused
 from discovery.links import Link
 from discovery.member import Member
 from discovery.wording import some_names
+lazy from agent.alerts.deliver.notifiers import contact_test, send
 
 TEST_S = 75.0
 TESTS_AT_ONCE = 4
@@ -163,8 +162,6 @@ class ContactMethods:
         return await self._test_here(request["names"])
 
     async def _test_here(self, names: Sequence[str]) -> ContactTestResponse:
-        from agent.alerts.deliver.notifiers import contact_test, send  # late: only a node that sends needs it
-
         context = self._context
         contacts = self._alerts.contacts
         slots = asyncio.Semaphore(TESTS_AT_ONCE)

@@ -1,7 +1,5 @@
 """Validates a new contact's URL and report option before storing the contact, and optionally sends a test message."""
 
-from __future__ import annotations
-
 from agent.alerts.route.contact_results import ContactResults
 from agent.alerts.route.receivers import Receiver, ReceiverProblem
 from agent.context.node_context import NodeContext
@@ -9,6 +7,8 @@ from agent.protocol.ops.secret_args import UNREACHED, AddContact
 from agent.protocol.restrictions import READ_ONLY
 from agent.secrets.contact_url import login_hint, url_problem
 from discovery.errors import Refused
+lazy from agent.alerts.deliver import notifiers
+lazy from agent.alerts.reports.report_rules import report_problem
 
 
 async def check_new_contact(context: NodeContext, args: AddContact, value: bytes) -> None:
@@ -16,16 +16,12 @@ async def check_new_contact(context: NodeContext, args: AddContact, value: bytes
 
     With `args.test`, also sends a test, and raises Refused `unreached` or `not_accepted` if that fails.
     """
-    from agent.alerts.deliver import notifiers  # late: only a node that sends needs it
-
     url = value.decode("utf-8", "replace")
     is_ping = args.ping_ms is not None
     problem = url_problem(url, ping=is_ping)
     if problem:
         raise Refused("bad_url", problem)
     if args.report is not None:
-        from agent.alerts.reports.report_rules import report_problem  # late, as above
-
         problem = report_problem(args.report, args.service, is_ping=is_ping)
         if problem:
             raise Refused("malformed", f"--report: {problem}")

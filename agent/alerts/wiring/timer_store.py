@@ -1,9 +1,8 @@
 """Reads and writes the timers of pending alerts in the replicated log."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator, Sequence
+from itertools import batched
 
 import msgspec
 
@@ -35,7 +34,7 @@ class TimerStore:
 
     async def write(self, timers: Sequence[SavedTimer]) -> None:
         """Saves timers, unless the disk is full."""
-        for first in range(0, len(timers), TIMERS_PER_RECORD):
-            body = {"timers": msgspec.to_builtins(timers[first : first + TIMERS_PER_RECORD])}
+        for batch in batched(timers, TIMERS_PER_RECORD):
+            body = {"timers": msgspec.to_builtins(list(batch))}
             with log_and_ignore(logger, "saving timers", Refused):
                 await self._chains.replicas.commit(ALERTS, RECORD_KIND, body, timeout_s=COMMIT_WAIT_S)

@@ -6,8 +6,6 @@ known records count. The order of the records doesn't matter, and neither do clo
 admissions of one node, the highest op id wins.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable, Sequence
 

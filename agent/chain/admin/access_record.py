@@ -1,7 +1,5 @@
 """Builds and parses access records: the signed ops that decide who is an operator and who is a member. Pure."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 from collections.abc import Mapping

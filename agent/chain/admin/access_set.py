@@ -8,8 +8,6 @@ Logs are sent in their order and without gaps, because an early revocation would
 Two sides that have revoked each other never merge.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable, Sequence
 from functools import cached_property, lru_cache
 from typing import NamedTuple

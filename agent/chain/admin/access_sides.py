@@ -4,8 +4,6 @@ A set refuses the records of a key that it knows as revoked, but never drops a r
 decides whether a thief's removals count, and must not depend on which host has answered first.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from itertools import permutations
 

@@ -1,7 +1,5 @@
 """The operators and members of a mesh, as its access records define them. Pure."""
 
-from __future__ import annotations
-
 import msgspec
 
 from agent.chain.admin.admin_state import Grant, Revocation

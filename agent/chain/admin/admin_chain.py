@@ -8,8 +8,6 @@ those in memory, the chain is replayed from the newest checkpoint before that re
 refold). Until then, the state doesn't include the record.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib

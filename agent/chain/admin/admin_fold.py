@@ -12,8 +12,6 @@ sorts before the checkpoint sets `needs_refold`. The fold then continues without
 fold from an older checkpoint.
 """
 
-from __future__ import annotations
-
 import bisect
 import hashlib
 import logging

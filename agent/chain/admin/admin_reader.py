@@ -5,8 +5,6 @@ number read from each feed, and any skipped numbers. It sorts keys of 32 bytes i
 records one at a time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import struct
@@ -33,7 +31,7 @@ RECORDS_PER_STEP = 20
 UNVERIFIED_SPANS_MAX = 1000
 
 _SORT_KEY = struct.Struct(">QQQQ")
-SortKey = bytes
+type SortKey = bytes
 """A `Position` encoded as bytes that have the same sort order."""
 
 

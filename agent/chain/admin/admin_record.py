@@ -7,8 +7,6 @@ from the signed message.
 `agent.protocol.ops.message` defines the verbs. The target of a mesh-wide op is the node that commits it.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 from collections.abc import Callable
@@ -260,7 +258,7 @@ def _signer_without_check(armored: str) -> sshsig.SignerKey | None:
         reader.take(len(sshsig.MAGIC) + 4)
         blob = reader.string()
         key = PublicKey.parse(blob)
-    except (RemoteError, ValueError):
+    except RemoteError, ValueError:
         return None  # for example a certificate
     if key.hardware:
         return None

@@ -4,11 +4,9 @@ Validity depends on the preceding records and on the access set. All records tha
 are void, except the revocation itself. Grants and revocations are valid only if the access set has accepted them.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Container, Mapping
-from typing import Any, Literal, NamedTuple, TypeVar
+from typing import Any, Literal, NamedTuple
 
 import msgspec
 
@@ -45,8 +43,6 @@ from agent.protocol.ops.order_args import OrderArgs, OrderRef
 from agent.protocol.ops.secret_args import AddContact, SecretRef, SetSecret
 from discovery.errors import LocalError, Refused
 from discovery.identity import id_text
-
-S = TypeVar("S", bound=Secret)
 
 MAINTENANCE_STATES = frozenset(
     {"active", "entering_maintenance", "maintenance", "drain_failed", "exiting_maintenance", "recovery"}
@@ -432,7 +428,7 @@ def _change_secrets(state: FoldState, event: AdminEvent, op: Op, by: str) -> Non
         state.contacts_since_ms = None
 
 
-def _without(stored: Mapping[str, S], name: str, noun: str) -> dict[str, S]:
+def _without[S: Secret](stored: Mapping[str, S], name: str, noun: str) -> dict[str, S]:
     if name not in stored:
         raise VoidRecord("unknown", f"the mesh has no such {noun}; `qd {noun}s` lists them")
     return {other: each for other, each in stored.items() if other != name}

@@ -1,7 +1,5 @@
 """The state that the admin chain defines: the roles of the operators, and the desired state of each node."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Any, Literal
 

@@ -5,8 +5,6 @@ or a fork voided earlier records. An idle index is dropped, but the numbers of t
 cached, so that no journal is searched twice.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

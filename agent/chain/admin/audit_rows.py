@@ -4,8 +4,6 @@ Rows come from the admin chain, and from journals, which have the refusals and t
 The export contains the exact signed bytes, so an auditor needn't trust this program.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import hashlib
@@ -57,15 +55,15 @@ README = (
     " audit.json lists all commands, also the refused ones.\n"
 )
 
-Outcome = tuple[str | None, str | None, str | None, int | None]
+type Outcome = tuple[str | None, str | None, str | None, int | None]
 """Result, reason and code of an op, and the exit status of a command."""
-OutcomeLookup = Callable[[int, str], Outcome]
+type OutcomeLookup = Callable[[int, str], Outcome]
 """Returns the outcome of an op at a node. Only the op's target reports it."""
 REACH = "reach"
 """The audit log's op name for `qd reach`, which is not a signed op."""
 ACCEPTED_KIND = "control.op"
 REFUSED_KIND = "control.refused"
-Signers = MutableMapping[bytes, str | None]
+type Signers = MutableMapping[bytes, str | None]
 """Fingerprint of the signing key by hash of message and signature; None if the signature is invalid."""
 _SHARED_OUTCOMES: dict[Outcome, Outcome] = {
     (word, None, None, None): (word, None, None, None) for word in ("done", "accepted", "refused")

@@ -8,8 +8,6 @@ Each storage slot is overwritten half as often as the previous slot, so recent c
 ones further apart.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections.abc import Iterator

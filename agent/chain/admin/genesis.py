@@ -8,8 +8,6 @@ The text has lines of `authorized_keys`. An earlier release added two kinds of l
 They matter in a mesh that was rebuilt from that machine's backup, because no record repeats them there.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

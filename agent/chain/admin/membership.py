@@ -1,7 +1,5 @@
 """What a mesh's access records say about one of its members."""
 
-from __future__ import annotations
-
 import msgspec
 
 

@@ -1,7 +1,5 @@
 """Orders: ops that are queued in the admin chain for an offline host, which executes them when it returns. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Literal
 
@@ -13,7 +11,7 @@ from agent.protocol.ops.order_args import OrderArgs
 ORDERS_MAX = 1_000
 """Maximum number of retained orders. Pending orders are dropped last."""
 REASON_CHARS = 256
-Ended = Literal["done", "refused", "withdrawn"]
+type Ended = Literal["done", "refused", "withdrawn"]
 
 
 class Order(msgspec.Struct, frozen=True):
@@ -40,7 +38,7 @@ class Order(msgspec.Struct, frozen=True):
         return "waiting" if now_ms < self.until_ms else "lapsed"
 
 
-Orders = Mapping[str, Order]
+type Orders = Mapping[str, Order]
 """Orders by op id, oldest first."""
 
 

@@ -1,7 +1,5 @@
 """Computes how long an operator's drain or maintenance still mutes a node's alerts. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from agent.chain.admin.admin_state import SAME_TIME_MS, Planned

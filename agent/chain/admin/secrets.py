@@ -1,7 +1,5 @@
 """The metadata of secrets and contacts in the admin chain, which never contains their values. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 import msgspec

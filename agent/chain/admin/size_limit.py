@@ -5,8 +5,6 @@ its spec. The committing node therefore refuses new records at the limit. Specs 
 that hosts can still be operated. Replicated records are always accepted, or the nodes would disagree.
 """
 
-from __future__ import annotations
-
 from agent.text.quantities import size_text
 from discovery.errors import Refused
 

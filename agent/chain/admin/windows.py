@@ -1,7 +1,5 @@
 """The admin record with which a host starts a scheduled patch window (`[[patch]]` in the spec). Pure."""
 
-from __future__ import annotations
-
 import hashlib
 
 import msgspec

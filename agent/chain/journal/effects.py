@@ -3,15 +3,10 @@
 The audit log and a host's change history list them next to the ops that the host received directly.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
-from typing import TYPE_CHECKING
 
 from agent.system.runtime.event_log import wall_ms
-
-if TYPE_CHECKING:
-    from agent.chain.journal.journal import Journal
+lazy from agent.chain.journal.journal import Journal
 
 EFFECT_KIND = "control.effect"
 

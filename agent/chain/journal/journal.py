@@ -4,8 +4,6 @@ This module defines the stored data, and `journal_log` handles writes, crashes a
 so that a repeated op gets the recorded response and is never applied twice, even after a restart.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import logging
@@ -23,6 +21,7 @@ from agent.chain.journal.journal_writer import Change
 from agent.system.clocks.steady_clock import retention
 from agent.system.files.disk_reserve import DiskReserve
 from agent.system.files.disk_threads import refuse_if_stalled, write_in_order
+from agent.system.files.sqlite_uri import reader_uri
 from discovery.error_log import log_and_ignore
 from discovery.errors import Refused
 from discovery.time_units import DAY_MS
@@ -53,7 +52,7 @@ FACTS_KEPT_ON_REKEY = (STANDING, OVERRIDE, CRASHES, LAST_PORT, PEERS, TAGS)
 
 def read_facts(journal: Path) -> dict[str, Any]:
     """Returns the key-value store of any node's journal file, or an empty dict if the file can't be read."""
-    uri = f"{journal.absolute().as_uri()}?mode=ro"
+    uri = reader_uri(journal)
     with (
         log_and_ignore(logger, "reading the facts of a journal", sqlite3.Error, ValueError, TypeError),
         contextlib.closing(sqlite3.connect(uri, uri=True)) as db,

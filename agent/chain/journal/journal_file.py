@@ -4,8 +4,6 @@ The writer thread calls `write` and `replace_after`. The event loop reads throug
 mode doesn't wait for the writer. `ChainFile` ensures that these reads cause no disk writes.
 """
 
-from __future__ import annotations
-
 import logging
 import sqlite3
 from collections.abc import Callable, Sequence

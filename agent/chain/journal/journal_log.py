@@ -21,8 +21,6 @@ Long chains lose their oldest records. A `chain.pruned` record and `base` keep t
 deleted record, so the rest can still be verified.
 """
 
-from __future__ import annotations
-
 import logging
 import sqlite3
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -321,6 +319,6 @@ def _decode_valid(blobs: Iterable[bytes]) -> Iterator[Record]:
     for blob in blobs:
         try:
             record = decode(blob)
-        except (RemoteError, TypeError):
+        except RemoteError, TypeError:
             continue
         yield record

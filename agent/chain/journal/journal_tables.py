@@ -1,7 +1,5 @@
 """The journal's SQLite schema, with its statements, integrity checks and recovery from a damaged file."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import sqlite3
@@ -22,6 +20,7 @@ from agent.chain.record import (
 )
 from agent.chain.sqlite_file import QUARANTINE_MAX, WAL_PAGES_MAX, NewerFormat
 from agent.chain.verify import RecordRef, gaps_in
+from agent.system.files.sqlite_uri import reader_uri
 from discovery.error_log import log_and_ignore
 from discovery.errors import RemoteError
 from discovery.identity import verify as verify_signature
@@ -51,7 +50,7 @@ FINISH_OP = "UPDATE ops SET finished_ms = ?, result = ? WHERE op_id = ?"
 _SELECT_OPS = "SELECT op_id, content, verb, target, operator, received_ms, finished_ms, result FROM ops"
 SELECT_OP = f"{_SELECT_OPS} WHERE op_id = ?"
 
-Statement = tuple[str, Sequence[Any]]
+type Statement = tuple[str, Sequence[Any]]
 
 
 class Damage(msgspec.Struct, frozen=True):
@@ -210,7 +209,7 @@ def _read_facts(db: sqlite3.Connection) -> tuple[dict[str, str], list[str]]:
         try:
             msgspec.json.decode(value)
             facts[key] = value
-        except (msgspec.DecodeError, TypeError):
+        except msgspec.DecodeError, TypeError:
             notes.append(f"journal fact {key!r}: not readable, dropped")
     return facts, notes
 
@@ -367,9 +366,7 @@ def newest_except(db: sqlite3.Connection, excluded: set[int]) -> RecordRef | Non
 def verify_file(path: Path, pub: bytes) -> Report:
     """Verifies a whole journal file without writing to it, from any thread or process."""
     try:
-        with contextlib.closing(
-            sqlite3.connect(f"{path.absolute().as_uri()}?mode=ro", uri=True, timeout=2.0)
-        ) as db:
+        with contextlib.closing(sqlite3.connect(reader_uri(path), uri=True, timeout=2.0)) as db:
             damage = []
             pages = [row[0] for row in db.execute("PRAGMA quick_check(5)").fetchall()]
             if pages != ["ok"]:
@@ -435,6 +432,6 @@ def _row_hash(blob: Any) -> bytes:
 def _parse_link(value: Any) -> RecordRef | None:
     try:
         number, digest = msgspec.msgpack.decode(value, type=tuple[int, bytes])
-    except (msgspec.MsgspecError, TypeError):
+    except msgspec.MsgspecError, TypeError:
         return None
     return RecordRef(number, digest) if 0 <= number < NUMBER_MAX and len(digest) == 32 else None

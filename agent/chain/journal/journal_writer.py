@@ -4,8 +4,6 @@ All state belongs to the event loop. The thread receives a `Transaction`, and th
 appended meanwhile link to those being written, and are renumbered if an earlier record is rolled back.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import sqlite3
@@ -205,7 +203,7 @@ class JournalWriter:
         for _, blob, _ in rows:
             try:
                 self._add_pending(decode(blob))
-            except (RemoteError, LocalError):
+            except RemoteError, LocalError:
                 logger.debug("dropping a journal record that can't be renumbered")
                 self.counters["append_dropped"] += 1
 

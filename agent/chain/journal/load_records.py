@@ -1,7 +1,5 @@
 """Reads the load samples of a node from its chain, on any node that holds a copy. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Any, Protocol
 
@@ -25,7 +23,7 @@ COUNT_MAX = 100_000
 METRICS_KEY = "figures"
 """Body key of a load record with the means of `HOST_METRICS` since the previous record, in wire units."""
 
-Sample = tuple[int, *tuple[int | None, ...]]
+type Sample = tuple[int, *tuple[int | None, ...]]
 """One load sample: `(at_ms, cpu, mem, disk, running, total, *metrics)`.
 
 `at_ms` is Unix time by the node's clock. CPU, memory and disk are in permille. `running` counts the running daemons,

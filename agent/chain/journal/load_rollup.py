@@ -5,8 +5,6 @@ per value. Each hour or day is called a slot. A reader needs only the newest rol
 history, and any replica can show the history of a node that is down.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from math import ceil, floor
 from typing import Any, NamedTuple
@@ -48,7 +46,7 @@ _PERMILLE_PER_UNIT = 5
 _FULL_LOAD_UNITS = 200
 _ALL = slice(None)
 
-Values = Sequence[int | None]
+type Values = Sequence[int | None]
 """Average and maximum CPU, average and maximum memory, and disk, in permille; then the averages of `HOST_METRICS`, if
 any were recorded.
 

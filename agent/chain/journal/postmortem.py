@@ -37,7 +37,7 @@ DAEMON_KIND = "daemon.changed"
 Body: `{name, state, health, reason, restarts, pid, since_ms}`; the state `gone` removes the daemon. `since_ms` is the
 Unix time of its last start or end, if known.
 """
-Scalar = str | int | float | bool | None
+type Scalar = str | int | float | bool | None
 """A field of another node's record. Its exact type is unknown, because that node may run any version."""
 
 

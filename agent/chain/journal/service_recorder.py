@@ -1,7 +1,5 @@
 """Stores the hourly usage of services in a node's journal, and reads it back."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable, Iterator
 

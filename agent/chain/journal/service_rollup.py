@@ -23,7 +23,7 @@ UNPACKED_MAX_BYTES = 1 << 20
 CPU_STEPS = 100_000
 MEMORY_UNIT_BYTES = 64 * 1024
 
-_Amount = Annotated[int, msgspec.Meta(ge=0, lt=2**48)]
+type _Amount = Annotated[int, msgspec.Meta(ge=0, lt=2**48)]
 
 
 class ServiceUsage(NamedTuple):

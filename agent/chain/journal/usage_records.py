@@ -4,8 +4,6 @@ The list is part of the load record, so it needs no extra write and is replicate
 per NAMES_MS, and is referred to by index in between. A minute takes about 60 bytes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Annotated, NamedTuple
 
@@ -25,7 +23,7 @@ last minute.
 NAME_CHARS = 80
 _CPU_STEPS = 10_000
 _MEMORY_BYTES = 64 * 1024
-_Amount = Annotated[int, msgspec.Meta(ge=0, lt=2**40)]
+type _Amount = Annotated[int, msgspec.Meta(ge=0, lt=2**40)]
 
 
 class Usage(NamedTuple):

@@ -4,8 +4,6 @@ The copy is a `FeedStore` that acts as a replica, so its records are verified li
 transfer.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 

@@ -3,8 +3,6 @@
 Each batch is stored at once, so an interrupted pull resumes where it stopped.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ Only committed records are read. The checksum of each row is verified. A row tha
 reported to the writing thread, which moves it to the quarantine.
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import sqlite3
@@ -29,6 +27,7 @@ from agent.chain.verify import (
     feed_genesis_hash,
     in_spans,
 )
+from agent.system.files.sqlite_uri import reader_uri
 from discovery.bounded_dict import BoundedDict
 from discovery.error_log import log_and_ignore
 from discovery.errors import RemoteError
@@ -360,7 +359,7 @@ class FeedReader:
         return self._reader
 
     def _read_connection(self) -> sqlite3.Connection:
-        uri = read_only_uri(self.path) if self._read_only else f"{self.path.absolute().as_uri()}?mode=ro"
+        uri = read_only_uri(self.path) if self._read_only else reader_uri(self.path)
         db = sqlite3.connect(uri, uri=True, isolation_level=None, timeout=1.0, check_same_thread=False)
         with log_and_ignore(logger, "limiting the page cache", sqlite3.Error):
             db.execute(CACHE_PRAGMA)

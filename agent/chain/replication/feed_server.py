@@ -3,8 +3,6 @@
 A response that exceeds the frame size is truncated, and the caller requests the rest.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence, Set
@@ -39,7 +37,7 @@ from agent.chain.verify import NODE_CHAIN, Feed, Head, RecordRef, RecordRun, Spa
 from discovery.bounded_dict import BoundedDict
 from discovery.errors import Refused, RemoteError
 from discovery.identity import id_text, node_id
-from discovery.rpc import Method, Request, Response, to_wire
+from discovery.rpc import Method, to_wire
 
 logger = logging.getLogger(__name__)
 
@@ -89,7 +87,7 @@ class _Caller(Protocol):
     def login(self) -> _Login: ...
 
 
-_MethodTable = dict[str, Callable[[_Caller, object], Awaitable[object]]]
+type _MethodTable = dict[str, Callable[[_Caller, object], Awaitable[object]]]
 
 
 class _FeedRow(TypedDict):
@@ -167,7 +165,7 @@ class FeedServer:
             **self._for_members(CHAIN_LATEST, self._serve_latest),
         }
 
-    def _for_members(
+    def _for_members[Request, Response](
         self, method: Method[Request, Response], handler: Callable[[Request], Awaitable[Response]]
     ) -> _MethodTable:
         """Wraps `handler` as an RPC method that only mesh members may call.

@@ -15,8 +15,6 @@ If the head of this node's own feed was lost, `append` refuses until other membe
 `confirm_own_head` is called. Otherwise the node could reuse a record number, which would fork its feed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import sqlite3

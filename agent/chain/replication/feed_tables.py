@@ -1,7 +1,5 @@
 """The SQLite tables of replicated feeds. Each row has a checksum, so that every read detects an altered byte."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import logging
@@ -121,7 +119,7 @@ def fork_rows(db: sqlite3.Connection, feed: int) -> list[Row]:
     row = db.execute("SELECT proof FROM forks WHERE feed = ?", (feed,)).fetchone()
     try:
         return msgspec.msgpack.decode(row[0], type=list[tuple[bytes, bytes]]) if row else []
-    except (msgspec.MsgspecError, TypeError):
+    except msgspec.MsgspecError, TypeError:
         logger.debug("feed %d: the proof of its fork is unreadable", feed)
         return []
 

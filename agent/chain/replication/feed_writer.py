@@ -1,7 +1,5 @@
 """The blocking half of `FeedStore`: opens and repairs its file, and runs transactions in the writer thread."""
 
-from __future__ import annotations
-
 import logging
 import sqlite3
 from collections.abc import Callable, Collection, Sequence
@@ -48,6 +46,7 @@ from discovery.errors import LocalError, Refused, RemoteError
 from discovery.identity import Identity, id_text, node_id, verify
 from discovery.topic import Topic
 from discovery.wording import counted
+lazy from agent.chain.replication import forks
 
 logger = logging.getLogger(__name__)
 
@@ -316,8 +315,6 @@ class FeedWriter(FeedReader):
 
         The module `forks` describes the steps.
         """
-        from agent.chain.replication import forks  # late: most feeds never fork
-
         db = self._file.db
         feed = self._feed(chain, run.writer)
         if run.writer == self.pub:

@@ -11,8 +11,6 @@ Readers therefore see each record once at all times, and every node ends with th
 two steps: it has no signed commands.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterable, Iterator
 

@@ -1,21 +1,17 @@
 """A thread that batches database writes: all that arrive during one commit share the next commit and fsync."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import queue
 import threading
 from collections.abc import Callable
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
 from agent.system.files.disk_threads import run_watched
 from discovery.errors import Refused
-
-T = TypeVar("T")
 
 JOBS_PER_COMMIT = 512
 CLOSE_TIMEOUT_S = 10.0
@@ -79,7 +75,7 @@ class GroupCommit:
         if not self.closed:
             self._waiting.put(job)
 
-    async def run(self, work: Callable[[], T], durable: bool) -> T:
+    async def run[T](self, work: Callable[[], T], durable: bool) -> T:
         """Returns the result of `work` after its commit, which is on disk if `durable`.
 
         Raises Refused `journal_full` after `close`.

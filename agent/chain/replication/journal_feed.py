@@ -3,8 +3,6 @@
 The adapter is needed because the journal has its own file, whereas all other replicated logs are in `FeedStore`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Iterator, Sequence

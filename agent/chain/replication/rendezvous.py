@@ -3,8 +3,6 @@
 All nodes compute the same result, and few replicas move when a node leaves. Pure.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable
 

@@ -9,8 +9,6 @@ restored from an old disk image from reusing record numbers. If no member can be
 `forks` merges its branches. The journal never waits, and is resumed above the records of its replicas.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """Selects the old records to delete, so that the feeds of a chain stay within their limits."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator, Mapping
 from heapq import merge

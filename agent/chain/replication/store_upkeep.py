@@ -1,7 +1,5 @@
 """Periodic maintenance of the feed store: applies retention limits, and verifies (scrubs) records in small batches."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable, Container

@@ -5,8 +5,6 @@ the client's login, so the child has exactly the client's rights. It is terminat
 the client's key loses access.
 """
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import logging

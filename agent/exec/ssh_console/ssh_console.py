@@ -1,7 +1,5 @@
 """SSH console: starts the console, or a read-only `qd` command, for operators with a stock SSH client."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

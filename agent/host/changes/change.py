@@ -1,9 +1,8 @@
 """Defines a change to a host, with its journal encoding and its display text. Pure."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable, Iterator
+from itertools import batched
 from typing import Any
 
 import msgspec
@@ -51,8 +50,8 @@ def record_bodies(changes: Iterable[Change]) -> Iterator[dict[str, Any]]:
         )
         for change in changes
     ]
-    for start in range(0, len(rows), CHANGES_PER_RECORD):
-        yield {"changes": msgspec.to_builtins(rows[start : start + CHANGES_PER_RECORD])}
+    for batch in batched(rows, CHANGES_PER_RECORD):
+        yield {"changes": msgspec.to_builtins(list(batch))}
 
 
 def changes_in(body: Any) -> list[Change]:

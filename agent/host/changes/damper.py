@@ -1,7 +1,5 @@
 """Rate-limits the changes of a frequently changing file or other subject, to keep the journal small. Pure."""
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 from collections.abc import Iterable

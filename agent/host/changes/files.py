@@ -1,7 +1,5 @@
 """Detects file changes by comparing two snapshots of a folder's metadata. File contents are never read. Pure."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator, Mapping
 from typing import NamedTuple
@@ -46,8 +44,8 @@ class _Subject(NamedTuple):
     """The unit that wants this one, if the file is the symlink that enables it."""
 
 
-FolderState = Mapping[str, FileState]
-OwnerName = Callable[[int, int], str]
+type FolderState = Mapping[str, FileState]
+type OwnerName = Callable[[int, int], str]
 
 
 def is_tracked(name: str) -> bool:

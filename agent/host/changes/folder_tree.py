@@ -1,7 +1,5 @@
 """Detects file changes in folder trees. After the first scan, only the folders that inotify reports are rescanned."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import grp
@@ -41,7 +39,7 @@ UNWATCHED_EVERY_S = 60.0
 """Interval of full rescans when inotify can't watch every folder."""
 SKIPPED = frozenset((".git", ".hg", ".svn", ".bzr"))
 
-Folders = dict[str, bytes]
+type Folders = dict[str, bytes]
 """MessagePack-encoded file states, by folder. Paths and names are in the form that `encode_path` returns.
 
 The states stay encoded because thousands of objects would increase the memory of an idle agent.

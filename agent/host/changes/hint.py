@@ -1,7 +1,5 @@
 """Picks and describes the recent change that most likely caused a problem. The result is only a hint. Pure."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 

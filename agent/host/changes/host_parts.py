@@ -1,7 +1,5 @@
 """Reads this host's IP addresses, disks and boot identity, and cheaply detects when they may have changed."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

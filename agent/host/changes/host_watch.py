@@ -3,8 +3,6 @@
 The previous state is stored in a file, so it survives a restart and uses no memory in an idle agent.
 """
 
-from __future__ import annotations
-
 import gzip
 import logging
 import os
@@ -192,7 +190,7 @@ class StateFile:
         base = self._load_base()
         try:
             delta = msgspec.msgpack.decode(self._delta_path.read_bytes(), type=_Delta)
-        except (OSError, msgspec.MsgspecError):
+        except OSError, msgspec.MsgspecError:
             return base
         if not base.seen_ms or delta.after_ms != base.seen_ms:
             logger.debug("ignoring a delta of the host state that belongs to another snapshot")

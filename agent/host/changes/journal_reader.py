@@ -1,7 +1,5 @@
 """Extracts a host's changes from its node's journal: detected changes, and operators' commands. Pure."""
 
-from __future__ import annotations
-
 import contextlib
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping

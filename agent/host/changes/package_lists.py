@@ -1,7 +1,5 @@
 """Detects package changes by comparing lists of installed packages, for apk and rpm, which may have no log. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 
 from agent.host.changes.change import Change
@@ -10,7 +8,7 @@ from agent.system.clocks.host_time import host_time_ms
 RPM_FORMAT = r"%{NAME}\t%{VERSION}-%{RELEASE}\t%{INSTALLTIME}\t%{ARCH}\n"
 """Format for `rpm -qa --queryformat`."""
 
-Packages = dict[str, tuple[str, int]]
+type Packages = dict[str, tuple[str, int]]
 """Maps each package to (version, Unix installation time in seconds or 0 if unknown).
 
 For apk the key is the package's name. For rpm it is name, architecture and version, separated by tabs.

@@ -3,8 +3,6 @@
 Both log in local time. dpkg omits the time zone, so the caller's is used.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
@@ -26,7 +24,7 @@ _PACMAN = re.compile(
 )
 _NONE = "<none>"
 
-Parser = Callable[[Iterable[str], tzinfo | None], Iterator[Change]]
+type Parser = Callable[[Iterable[str], tzinfo | None], Iterator[Change]]
 
 
 @dataclass
@@ -163,5 +161,5 @@ def _time_ms(text: str, zone: tzinfo | None) -> int | None:
     try:
         at = datetime.fromisoformat(text)
         return round((at if at.tzinfo else at.replace(tzinfo=zone)).timestamp() * 1000)
-    except (ValueError, OverflowError, OSError):
+    except ValueError, OverflowError, OSError:
         return None

@@ -1,7 +1,5 @@
 """Finds when the current problem of a node began. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from agent.protocol.lists.daemons import DAEMONS, HOST_KINDS

@@ -3,8 +3,6 @@
 Does blocking I/O.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Collection, Iterator, Mapping
@@ -22,7 +20,7 @@ PASSWD = Path("/etc/passwd")
 CRON_FOLDERS = ("/var/spool/cron/crontabs", "/var/spool/cron/tabs", "/var/spool/cron")
 """The folders of users' crontabs on Debian, SUSE and Red Hat."""
 USERS_MAX = 200
-States = dict[str, FileState]
+type States = dict[str, FileState]
 """The files that exist, by path in the form that `encode_path` returns."""
 
 
@@ -88,7 +86,7 @@ class SingleFiles:
                     self._is_watched = False
             try:
                 status = Path(real_path).stat()
-            except (FileNotFoundError, NotADirectoryError):
+            except FileNotFoundError, NotADirectoryError:
                 states[path] = None
             except OSError:
                 continue

@@ -4,14 +4,12 @@ If several nodes of a mesh share a host, only one records changes. Polls are ali
 work.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Protocol, TypeVar
+from typing import Protocol
 
 from agent.context.node_context import NodeContext
 from agent.host.changes.change import CHANGES_KIND, record_bodies
@@ -24,14 +22,11 @@ from agent.system.processes.machine import machine
 from agent.system.runtime.event_log import wall_ms
 from agent.system.runtime.ticker import fallback_tick, is_node_idle, is_node_quiet, next_tick_at
 from discovery.wording import some_names
+lazy from agent.host.changes.host_watch import FULL_SCAN, HostWatch, version_text
 
 logger = logging.getLogger(__name__)
 
 
-if TYPE_CHECKING:
-    from agent.host.changes.host_watch import HostWatch
-
-T = TypeVar("T")
 HOST_STATE_FILE = "host.state"
 
 SCAN_TIMEOUT_S = 120.0
@@ -109,11 +104,6 @@ class ChangeTracker:
             if machine().is_isolated or not self._is_reporter():
                 self.close()
                 return
-            from agent.host.changes.host_watch import (  # late: not needed at the start
-                FULL_SCAN,
-                HostWatch,
-                version_text,
-            )
 
             if self._watch is None:
                 logger.debug("starting to track changes, with a full scan")
@@ -157,7 +147,7 @@ class ChangeTracker:
         """Returns a warning for each exceeded limit that leaves files untracked."""
         return [] if self._watch is None else self._watch.limit_warnings()
 
-    async def _run_in_thread(self, work: Callable[[], T]) -> T:
+    async def _run_in_thread[T](self, work: Callable[[], T]) -> T:
         """Runs blocking file access in a thread. Raises PathHangs on a timeout; the next check then does a full scan."""
         try:
             return await call_on_path("a watched folder", work, timeout_s=SCAN_TIMEOUT_S)

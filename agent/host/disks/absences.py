@@ -1,7 +1,5 @@
 """Decides whether a file system or storage pool that has disappeared counts as missing. Pure."""
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping

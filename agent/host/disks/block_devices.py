@@ -1,7 +1,5 @@
 """Reads the state of a mount's block device or ZFS pool from /sys and /proc, without accessing the disk."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 from pathlib import Path

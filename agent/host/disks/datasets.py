@@ -1,7 +1,5 @@
 """Splits a ZFS pool into rows of `qd disks`: one for the pool, and one for each dataset with a quota. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import PurePosixPath
 

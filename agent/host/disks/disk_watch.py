@@ -1,7 +1,5 @@
 """Watches the file systems of this host, and serves its rows of `qd disks`."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -1,7 +1,5 @@
 """Reduces a mount table to the distinct file systems that can fill up. Pure."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 from fnmatch import fnmatchcase

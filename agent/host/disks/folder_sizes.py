@@ -4,8 +4,6 @@ Mount points of other file systems are taken from the mount table and never acce
 an automount.
 """
 
-from __future__ import annotations
-
 import contextlib
 import heapq
 import os

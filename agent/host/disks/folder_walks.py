@@ -1,7 +1,5 @@
 """Serves this host's rows of `qd du`. Each folder is added up by a short-lived process at idle priority."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

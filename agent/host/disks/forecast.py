@@ -7,8 +7,6 @@ Some tasks, such as nightly backups, use space and then free it. To avoid false 
 until usage clearly exceeds the last week's temporary peaks.
 """
 
-from __future__ import annotations
-
 from itertools import pairwise
 from typing import NamedTuple
 
@@ -45,7 +43,7 @@ PEAK_MARGIN = 0.05
 """Fraction of the capacity by which usage may exceed a recent peak and still count as usual."""
 PEAK_DAYS = 8
 
-Point = tuple[int, float]
+type Point = tuple[int, float]
 """A usage sample: (Unix time in seconds, used fraction)."""
 
 

@@ -1,7 +1,5 @@
 """Parses /etc/fstab for the mount points that should exist and be writable."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Container, Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Detects file systems and storage pools that were present on this host and have disappeared."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable, Collection, Sequence

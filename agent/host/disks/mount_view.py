@@ -1,7 +1,5 @@
 """Compares the agent's mount table with that of process 1, to correct for a sandbox or container. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Computes a file system's space and inode usage as `df` does, and decides when it counts as full. Pure."""
 
-from __future__ import annotations
-
 import math
 from typing import NamedTuple
 

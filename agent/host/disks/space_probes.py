@@ -5,8 +5,6 @@ for a FUSE server can't be killed and would keep the agent from exiting. A hung 
 one is started, so processes don't pile up, and its exit shows that the mount has recovered.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno
@@ -60,7 +58,7 @@ class Unknown(NamedTuple):
     """True if the agent lacks the privileges. That is a failure only if the agent could query the mount before."""
 
 
-ProbeResult = Space | Unknown | str
+type ProbeResult = Space | Unknown | str
 """The result of a space query. A string is the error of a mount that hangs or fails."""
 
 

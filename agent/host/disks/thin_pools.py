@@ -1,7 +1,5 @@
 """Reads LVM thin pools from the device mapper. LVM's own commands would scan the disks, and wake them."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Collection

@@ -1,7 +1,5 @@
 """The request and response of the child process that scans a folder's disk usage."""
 
-from __future__ import annotations
-
 import msgspec
 
 from agent.protocol.lists.disks import ListedEntry

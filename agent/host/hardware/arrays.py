@@ -1,7 +1,5 @@
 """Evaluates the health of Linux software RAID (md) arrays from /proc/mdstat and sysfs. Does blocking I/O."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Lists the disks in sysfs and what each is used for, without accessing the disks themselves. Does blocking I/O."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 from pathlib import Path

@@ -3,8 +3,6 @@
 Does blocking I/O.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Mapping
 from pathlib import Path

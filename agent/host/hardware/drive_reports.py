@@ -4,8 +4,6 @@ smartctl's exit status is ignored, because most of its bits describe past events
 because the raw values of the others are vendor-specific.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 
@@ -163,7 +161,7 @@ def parse_report(output: bytes) -> SmartReport:
     """Decodes smartctl's JSON output. Raises Unreadable if the output is invalid."""
     try:
         return msgspec.convert(host_json(output), SmartReport)
-    except (ValueError, msgspec.ValidationError):
+    except ValueError, msgspec.ValidationError:
         if b"UNRECOGNIZED OPTION" in output:
             raise Unreadable("smartctl is too old; install smartmontools 7.0 or later") from None
         raise Unreadable("smartctl's output can't be read") from None

@@ -4,8 +4,6 @@
 spin-down timer, so the kernel's I/O counters decide which rotating disks are queried.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 import time

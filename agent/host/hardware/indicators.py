@@ -3,8 +3,6 @@
 Does blocking I/O.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

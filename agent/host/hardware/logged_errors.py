@@ -1,7 +1,5 @@
 """Evaluates disks by the I/O errors in the kernel log, which also works without SMART. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from msgspec.structs import replace

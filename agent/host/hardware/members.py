@@ -1,7 +1,5 @@
 """Evaluates a RAID array or pool by the error counters of its member disks. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 

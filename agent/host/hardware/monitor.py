@@ -3,8 +3,6 @@
 A host without physical drives, smartctl, arrays or pools is read only on request.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os
@@ -74,7 +72,7 @@ _ROW_FIELDS = (
     "first_name",
     "read_only_at",
 )
-Drives = Literal["none", "used", "all"]
+type Drives = Literal["none", "used", "all"]
 
 
 class _Indicators(NamedTuple):

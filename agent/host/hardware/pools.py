@@ -1,7 +1,5 @@
 """Evaluates the health of ZFS pools from `zpool status`, and of btrfs file systems from sysfs. Does blocking I/O."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Runs tools such as smartctl and zpool with a timeout, because they hang when a disk hangs. Does blocking I/O."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from typing import NamedTuple

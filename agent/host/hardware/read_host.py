@@ -1,7 +1,5 @@
 """Reads all hardware of this host, in a child process. Each subsystem has a thread, so a hung one blocks no other."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator

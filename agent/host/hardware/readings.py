@@ -1,7 +1,5 @@
 """The request and response of the child process that reads the hardware. The response is also stored."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Literal
 
@@ -14,7 +12,7 @@ from discovery.wording import counted
 LOST_MAX = 16
 NO_NEW_ERRORS = "no new errors for a week"
 STOPPED = "stopped"
-HealthState = Literal["ok", "warning", "failing", "unknown"]
+type HealthState = Literal["ok", "warning", "failing", "unknown"]
 
 
 class Count(msgspec.Struct, frozen=True, array_like=True):

@@ -1,7 +1,5 @@
 """Reads compressed log files. Does blocking I/O."""
 
-from __future__ import annotations
-
 import importlib
 import io
 import os
@@ -15,7 +13,7 @@ class Compression(NamedTuple):
     name: str
     magic: bytes
     module: str
-    """The module of the standard library that reads the format. Python has zstd from 3.14."""
+    """The module of the standard library that reads the format. Some builds of Python lack it."""
 
 
 _FORMATS = (

@@ -1,7 +1,5 @@
 """Searches all text files under /var/log."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
@@ -17,7 +15,7 @@ from discovery.text import os_text
 
 async def search_files(
     query: LogQuery, count: int, units: Mapping[str, Sequence[str]], notes: list[str]
-) -> AsyncGenerator[tuple[str, Entry], None]:
+) -> AsyncGenerator[tuple[str, Entry]]:
     """Yields the last `count` matching lines of each log, with the unit that writes the log, or else with its path.
 
     The logs that were written last come first, in case the search times out. `units` has the aliases of each unit.

@@ -1,7 +1,5 @@
 """Reads several logs and their rotated files as one log that is merged by time. Does blocking I/O."""
 
-from __future__ import annotations
-
 import contextlib
 import heapq
 import os
@@ -127,7 +125,7 @@ class FileSet:
         self._to = Boundary.of(query.to_line)
         self.problems: dict[Path, Masked] = {}
 
-    def forwards(self) -> Generator[Entry, None, None]:
+    def forwards(self) -> Generator[Entry]:
         """Yields all matching lines, oldest first. Only one file of each log is open at a time."""
         with contextlib.ExitStack() as stack:
             readers = [
@@ -153,7 +151,7 @@ class FileSet:
                 newest = heapq.nlargest(count, [*newest, *(entry.order_ms for entry in entries)])
         return list(merged(found.values()))[-count:]
 
-    def _read(self, source: Source, last: int | None = None) -> Generator[Entry, None, None]:
+    def _read(self, source: Source, last: int | None = None) -> Generator[Entry]:
         query = self._query
         since_ms = query.since_ms or 0
         if self._from is not None and self._from.rank != source.rank:

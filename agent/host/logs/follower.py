@@ -4,8 +4,6 @@ logrotate renames a file or copies and truncates it, and may compress the result
 Filebeat, a follower therefore recognises a file by its first bytes, under whichever name they appear.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os
@@ -30,7 +28,7 @@ REMEMBERED_MAX = 16
 CONTINUATION_MS = 5000
 """Time after a line within which a line without a time continues it."""
 
-Stamp = tuple[int, int, int]
+type Stamp = tuple[int, int, int]
 """A file's inode, size and modification time."""
 
 
@@ -85,7 +83,7 @@ class Follower:
         while self._open:
             self._open.pop().close()
 
-    def new_entries(self) -> Generator[Entry, None, None]:
+    def new_entries(self) -> Generator[Entry]:
         """Yields the lines that were added since the last call."""
         files = generations(self._log)
         current = files.pop(self._log, None)
@@ -115,7 +113,7 @@ class Follower:
             if file.status.st_ino == current_inode:
                 yield from self._read(file, is_current=True)
 
-    def _read(self, file: LogFile, *, is_current: bool) -> Generator[Entry, None, None]:
+    def _read(self, file: LogFile, *, is_current: bool) -> Generator[Entry]:
         if _stamp(file.status) in self._finished:
             return
         # A file that is still being compressed looks damaged, and is read at a later poll.

@@ -1,7 +1,5 @@
 """Finds the time in a line of a log file. A time without a zone is in the host's local time."""
 
-from __future__ import annotations
-
 import calendar
 import re
 import time
@@ -74,7 +72,7 @@ def _seconds(
         moment = datetime(*ymd, hour, minute, second)
         if zone is None:
             return int(moment.timestamp())
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return None
     return calendar.timegm(moment.timetuple()) - _offset_s(zone)
 

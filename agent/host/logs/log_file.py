@@ -1,7 +1,5 @@
 """Reads the lines of one log file by offset or by time, in memory that doesn't grow with the file. Does blocking I/O."""
 
-from __future__ import annotations
-
 import errno
 import io
 import os

@@ -3,8 +3,6 @@
 Services own folders there, so an unprivileged user can replace any file with a link at any moment.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

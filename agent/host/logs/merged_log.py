@@ -1,7 +1,5 @@
 """Streams log files, merged by time with a unit's journal. The files are read in threads."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import inspect
@@ -10,7 +8,6 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
 from itertools import islice
 from math import inf
 from pathlib import Path
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -34,15 +31,14 @@ from agent.system.processes.machine import machine
 from agent.system.runtime.event_log import wall_ms
 from discovery.errors import Refused
 
-T = TypeVar("T")
-ReadJournal = Callable[[LogQuery], AsyncGenerator[Entry, None]]
+type ReadJournal = Callable[[LogQuery], AsyncGenerator[Entry]]
 
 POLL_S = 0.25
 FIND_EVERY_S = 5.0
 """Interval at which a followed service's files are found again, because it may start or open another."""
 
 
-async def read_file(name: str, query: LogQuery) -> AsyncGenerator[SentLine, None]:
+async def read_file(name: str, query: LogQuery) -> AsyncGenerator[SentLine]:
     """Yields the matching lines of a file under /var/log and of its rotated files. Raises Refused for other paths."""
     if machine().is_isolated:
         raise Refused("unsupported", "the hosts of the demo have no log files")
@@ -83,7 +79,7 @@ class MergedLog:
         self._last_in_journal: Entry | None = None
         self._problems: list[str] = []
 
-    async def read(self, query: LogQuery) -> AsyncGenerator[SentLine, None]:
+    async def read(self, query: LogQuery) -> AsyncGenerator[SentLine]:
         """Yields the lines that match `query`, oldest first. A source that can't be read gets a line that says why."""
         began_ms = wall_ms()
         try:
@@ -118,7 +114,7 @@ class MergedLog:
             return []
         return await call_on_path(log_folder.LOG_FOLDER, lambda: [sources(log) for log in logs])
 
-    async def _backlog(self, sources: list[list[Source]], query: LogQuery) -> AsyncGenerator[Entry, None]:
+    async def _backlog(self, sources: list[list[Source]], query: LogQuery) -> AsyncGenerator[Entry]:
         files = FileSet(sources, query)
         journal = self._journal_backlog(query, has_files=bool(sources))
         if query.limit is not None and not query.oldest:
@@ -137,7 +133,7 @@ class MergedLog:
                     yield following
         self._problems += files.problems.values()
 
-    async def _journal_backlog(self, query: LogQuery, *, has_files: bool) -> AsyncGenerator[Entry, None]:
+    async def _journal_backlog(self, query: LogQuery, *, has_files: bool) -> AsyncGenerator[Entry]:
         if self._read_journal is None:
             return
         try:
@@ -152,7 +148,7 @@ class MergedLog:
             self._problems.append(str(error))
             self._read_journal = None
 
-    async def _follow(self, query: LogQuery, began_ms: int) -> AsyncGenerator[Entry, None]:
+    async def _follow(self, query: LogQuery, began_ms: int) -> AsyncGenerator[Entry]:
         since_began = replace(query, since_ms=max(began_ms, query.since_ms or 0), from_line=None)
         found_at = time.monotonic()
         # The journal's lines end each wait early, so that the files are polled at once and the order is kept.
@@ -173,10 +169,10 @@ class MergedLog:
                     async for entry in entries:
                         yield entry
 
-    def _poll(self, from_journal: list[Entry]) -> Generator[Entry, None, None]:
+    def _poll(self, from_journal: list[Entry]) -> Generator[Entry]:
         yield from merged([from_journal, *(follower.new_entries() for follower in self._followers.values())])
 
-    async def _follow_journal(self, query: LogQuery) -> AsyncGenerator[Entry, None]:
+    async def _follow_journal(self, query: LogQuery) -> AsyncGenerator[Entry]:
         if self._read_journal is None:
             await asyncio.Event().wait()
             return
@@ -213,14 +209,12 @@ def _sent(entry: Entry, query: LogQuery) -> SentLine:
     return line
 
 
-async def in_thread(read: Callable[[], T]) -> T:
+async def in_thread[T](read: Callable[[], T]) -> T:
     """Runs `read` in a thread until it ends or is cancelled. Has no timeout, because searching a large file is slow."""
     return await call_on_path(log_folder.LOG_FOLDER, read, timeout_s=inf)
 
 
-async def _pull(
-    entries: Generator[Entry, None, None], count: int = GROUP_LINES
-) -> AsyncGenerator[Entry, None]:
+async def _pull(entries: Generator[Entry], count: int = GROUP_LINES) -> AsyncGenerator[Entry]:
     """Yields the entries of a blocking generator, which runs in a thread for `count` entries at a time."""
     try:
         while True:
@@ -236,9 +230,7 @@ async def _pull(
             release_later(entries.close)
 
 
-async def _merge_two(
-    first: AsyncGenerator[Entry, None], second: AsyncGenerator[Entry, None]
-) -> AsyncGenerator[Entry, None]:
+async def _merge_two(first: AsyncGenerator[Entry], second: AsyncGenerator[Entry]) -> AsyncGenerator[Entry]:
     async with contextlib.aclosing(first), contextlib.aclosing(second):
         waiting = await anext(second, None)
         async for entry in first:

@@ -5,8 +5,6 @@ failed service has no process. A service therefore also owns the files that its 
 it, unless another service has them open.
 """
 
-from __future__ import annotations
-
 import contextlib
 import glob
 import os

@@ -4,8 +4,6 @@ This node stops an adopted service only for authorised requests. A service that 
 stopped: an administrator who upgrades a package doesn't want the service back in the middle of the upgrade.
 """
 
-from __future__ import annotations
-
 from typing import Literal, NamedTuple
 
 import msgspec
@@ -21,7 +19,7 @@ TIMER_OFF = (
 )
 MASKED = "{0} is masked on its host; `systemctl unmask {0}` there lets it start"
 UP_STATES = frozenset({"running", "stopping"})
-Signal = Literal["starting", "started", "crashed", "exited_cleanly", "released"]
+type Signal = Literal["starting", "started", "crashed", "exited_cleanly", "released"]
 """Lifecycle event that an adopted service reports to the supervisor. Not a Unix signal."""
 
 

@@ -1,7 +1,5 @@
 """Formats the command lines of units, containers and cron jobs without the values of environment variables. Pure."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Iterable, Sequence

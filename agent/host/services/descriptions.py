@@ -1,7 +1,5 @@
 """Describes one service of this host for `qd service`: its definition, ports, mounts, dependencies and log files."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 

@@ -5,8 +5,6 @@ back a verdict for the services that are down: raise an alert, or only show a no
 and boot ids, so changing the system clock has no effect on them.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from typing import Literal, NamedTuple
@@ -33,7 +31,7 @@ DOWN_SINCE_BOOT = "not running since the boot"
 CRASHES = "crashes"
 """Source under which the recent crashes of containers and guests are stored. The journal has those of units."""
 
-Status = Literal["running", "pending", "ended", "stranded", "stopped", "noted", "released", "unknown"]
+type Status = Literal["running", "pending", "ended", "stranded", "stopped", "noted", "released", "unknown"]
 """
 - `running`: has processes.
 - `pending`: is starting, stopping or restarting, or hasn't been started since the boot.
@@ -108,7 +106,7 @@ class TrackedService(msgspec.Struct, frozen=True, omit_defaults=True):
         return self.is_expected or self.was_expected
 
 
-StoredExpectations = dict[str, dict[str, TrackedService]]
+type StoredExpectations = dict[str, dict[str, TrackedService]]
 """Stored state of each service, keyed by service manager and then by service name."""
 
 

@@ -4,8 +4,6 @@ The services are polled after one has started or stopped, when a client requests
 failures cause no event.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

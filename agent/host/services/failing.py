@@ -4,8 +4,6 @@ A single crash followed by a successful restart doesn't alert. A service that cr
 `running`, so its restarts are counted to detect the crash loop.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Container, Iterable
 

@@ -1,7 +1,5 @@
 """Services of one host in one list: the node's daemons, units, containers and guests; and the host's processes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -11,7 +9,7 @@ import time
 from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Mapping, Sequence
 from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
@@ -63,9 +61,7 @@ from agent.system.platform.os_info import host_name
 from agent.system.processes.machine import machine
 from agent.system.processes.process_id import boot_id
 from discovery.errors import Refused
-
-if TYPE_CHECKING:
-    from agent.host.services.containers.container_control import ContainerControl
+lazy from agent.host.services.containers.container_control import ContainerControl, check_not_own
 
 logger = logging.getLogger(__name__)
 
@@ -450,15 +446,11 @@ class HostServices:
             return
         container = await self.containers.find(service.name)
         if container is not None:
-            from agent.host.services.containers.container_control import check_not_own
-
             check_not_own(container)
 
     @cached_property
     def container_control(self) -> ContainerControl:
         """Starts and stops containers. Imported at first use, because most agents only monitor them."""
-        from agent.host.services.containers.container_control import ContainerControl
-
         return ContainerControl(self.containers, self.node, self._control_unit)
 
     async def control(self, verb: str, service: FoundService) -> Outcome:
@@ -509,7 +501,7 @@ class HostServices:
             raise Refused("unknown", f"{service.title}: {NO_GUEST_LOG}")
         return service
 
-    async def read_log(self, service: FoundService, query: LogQuery) -> AsyncGenerator[SentLine, None]:
+    async def read_log(self, service: FoundService, query: LogQuery) -> AsyncGenerator[SentLine]:
         """Yields the log lines of a unit or container that match `query`, oldest first."""
         if service.kind == "unit":
             manager = self._users.manager_of(service.name) or self._units

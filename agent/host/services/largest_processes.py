@@ -1,7 +1,5 @@
 """Finds the processes that use the most memory or CPU. Reads /proc/PID/stat of all, and details only of the top few."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time
@@ -89,7 +87,7 @@ def _cpu_clock_ns(pid: int) -> int | None:
     """Returns a process's CPU time. Computes the clock id as clock_getcpuclockid(3) does, which Python doesn't offer."""
     try:
         return time.clock_gettime_ns(~pid << 3 | 2)
-    except (OSError, OverflowError):
+    except OSError, OverflowError:
         return None
 
 
@@ -151,7 +149,7 @@ def _read_use(path: str) -> ProcessCounters | None:
             start=int(fields[19]),
             reaped_ticks=int(fields[13]) + int(fields[14]),  # cutime + cstime
         )
-    except (OSError, IndexError, ValueError):
+    except OSError, IndexError, ValueError:
         return None
 
 

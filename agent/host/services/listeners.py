@@ -1,7 +1,5 @@
 """Finds the ports that the services and containers of this host offer, with their addresses and programs."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -3,8 +3,6 @@
 An agent that isn't root sees only the sockets of its own user's processes.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 import os

@@ -1,7 +1,5 @@
 """Common interface of systemd and the container engines, and the reconnecting subscription to their state changes."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -1,7 +1,5 @@
 """Finds the cgroup, the systemd unit and the container in which the agent itself runs."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

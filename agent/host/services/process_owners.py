@@ -1,7 +1,5 @@
 """Assigns processes to the services that they belong to, and sums each service's CPU and memory use."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Mapping, Sequence
 

@@ -159,7 +159,7 @@ def read_process(path: str, pid: int) -> Process | None:
         return Process(
             pid, parent, session, start, used_s, resident - shared, shared, uid, unit, container, guest
         )
-    except (OSError, IndexError, ValueError):
+    except OSError, IndexError, ValueError:
         return None
 
 

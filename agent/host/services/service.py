@@ -1,12 +1,11 @@
 """Data model shared by daemons, units, containers and guests, with pure rules for their names, states and filtering."""
 
-from __future__ import annotations
-
 import functools
 import re
 from collections.abc import Collection, Iterable, Mapping
 from os import CLD_DUMPED, CLD_KILLED
 from typing import Literal, NamedTuple
+lazy import signal
 
 import msgspec
 
@@ -14,12 +13,12 @@ from agent.protocol.lists.daemons import HOST_KINDS, service_label
 from agent.spec.unit_names import find_protected_name, possible_names
 from discovery.errors import Refused
 
-Kind = Literal["daemon", "unit", "container", "guest"]
-State = Literal["running", "failed", "stopped", "starting", "stopping", "restarting"]
+type Kind = Literal["daemon", "unit", "container", "guest"]
+type State = Literal["running", "failed", "stopped", "starting", "stopping", "restarting"]
 STATES: tuple[State, ...] = ("failed", "restarting", "stopping", "starting", "running", "stopped")
 """Service states in the order in which lists are sorted: problems first."""
 KINDS: tuple[Kind, ...] = ("daemon", "unit", "container", "guest")
-Outcome = tuple[str, State, str | None]
+type Outcome = tuple[str, State, str | None]
 """Result of a start, stop or restart command (such as `done` or `accepted`), the service's state, and a reason."""
 
 DAEMON_STATES: Mapping[str, State] = {
@@ -377,8 +376,6 @@ def _exit_text(status: int, code: int | None) -> str:
 
 
 def signal_text(number: int) -> str:
-    import signal
-
     try:
         return signal.Signals(number).name
     except ValueError:

@@ -4,8 +4,6 @@ systemd and Podman create and delete files at each start and exit. Docker has a 
 used, because it would keep Podman's socket-activated service running.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re
@@ -25,7 +23,7 @@ from discovery.token_bucket import TokenBucket
 
 logger = logging.getLogger(__name__)
 
-Kind = Literal["unit", "container"]
+type Kind = Literal["unit", "container"]
 
 SETTLE_S = 0.4
 """Delay after an event. A restart has several steps, and a failed service's last lines have to reach the journal."""

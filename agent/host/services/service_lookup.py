@@ -1,7 +1,5 @@
 """Resolves a name on the command line to a unit, container or guest of this host."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass

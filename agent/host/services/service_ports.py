@@ -1,7 +1,5 @@
 """Reads the ports on which services listen, so that they can be compared before and after a change."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Mapping
 

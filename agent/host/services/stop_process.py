@@ -1,7 +1,5 @@
 """Sends an operator's signal to one process of this host."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import select

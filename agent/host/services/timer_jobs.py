@@ -8,6 +8,7 @@ Such a service exits after each run, so being inactive between runs doesn't coun
 from typing import NamedTuple
 
 from discovery.time_units import MINUTE_MS
+lazy from agent.text.formatting import age
 
 OVERDUE_MS = 15 * MINUTE_MS
 """Delay after which a scheduled run that hasn't started is overdue. Allows for a previous run that is still going."""
@@ -61,8 +62,6 @@ class TimerJob(NamedTuple):
 
     def status(self, now_ms: int) -> str:
         """Summarises the job's last and next run, such as `ran 3h ago, due in 21h`."""
-        from agent.text.formatting import age  # lazy: an agent rarely needs this module
-
         last_run = "has not run yet"
         if self.began_ms is not None:
             ago = age(now_ms - self.began_ms)

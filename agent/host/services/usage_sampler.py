@@ -4,8 +4,6 @@ Processes are scanned once a minute, and also when the host's load jumps: a proc
 few seconds later.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections import Counter

@@ -1,7 +1,5 @@
 """Reads this host's cron jobs, in the subprocess of a `Reader`; see crontab(5)."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os
@@ -145,7 +143,7 @@ def _list_folder(root: Path, folder: str, found: Crontabs) -> list[Path]:
         return sorted(path for path in (root / folder).iterdir() if path.is_file())
     except PermissionError:
         found.denied.append(f"/{folder}")
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         pass
     return []
 
@@ -186,6 +184,6 @@ def _output_of(*argv: str) -> str:
     """Returns the output of a program; empty if it is missing or slow."""
     try:
         done = subprocess.run(argv, capture_output=True, timeout=PROGRAM_TIMEOUT_S, check=False)
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return ""
     return done.stdout.decode(errors="backslashreplace")

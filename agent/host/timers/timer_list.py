@@ -1,7 +1,5 @@
 """Lists the systemd timers and the cron jobs of this host."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 

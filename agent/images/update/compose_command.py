@@ -1,7 +1,5 @@
 """Runs Docker Compose on the files of one project."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import logging

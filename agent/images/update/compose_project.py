@@ -1,7 +1,5 @@
 """Decides which services of a Compose project take part in a change, and lets Compose verify and apply that change."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import time

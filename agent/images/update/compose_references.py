@@ -3,8 +3,6 @@
 `compose config` merges these files into its output without naming them.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -89,6 +87,6 @@ def _read_documents(path: Path) -> list[Mapping[str, object]]:
         return [mapping(document) for document in yaml.load_all(text, _TextLoader)]
     except OSError as error:
         raise UpdateError(f"its file {path} can't be read: {error.strerror}") from None
-    except (yaml.YAMLError, RecursionError):
+    except yaml.YAMLError, RecursionError:
         # The parser's message quotes the file, which can contain secrets.
         raise UpdateError(f"its file {path} is not valid YAML") from None

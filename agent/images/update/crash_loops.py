@@ -4,8 +4,6 @@ Docker restarts the same container. A Quadlet's container is removed at each cra
 will follow.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

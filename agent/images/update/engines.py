@@ -1,7 +1,5 @@
 """The update's access to the host: inspections through the engines' sockets, and changes through their programs."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os
@@ -22,7 +20,7 @@ from discovery.errors import Refused, Unreachable
 
 logger = logging.getLogger(__name__)
 
-Inspection = Mapping[str, object]
+type Inspection = Mapping[str, object]
 QUERY_TIMEOUT_S = 120.0
 RESTART_TIMEOUT_S = 1800.0
 ENGINE_START_S = 180.0

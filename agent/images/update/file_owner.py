@@ -4,8 +4,6 @@ Whoever can change a project's files decides what its containers may do. Compose
 can use the engine's socket anyway. Access through sudo doesn't count: sudo asks for a password, and an edit doesn't.
 """
 
-from __future__ import annotations
-
 import grp
 import logging
 import os
@@ -20,7 +18,7 @@ from discovery.text import os_text
 
 logger = logging.getLogger(__name__)
 
-_Entries = dict[Path, os.stat_result]
+type _Entries = dict[Path, os.stat_result]
 
 
 def compose_user(files: ComposeFiles, socket: str) -> int:
@@ -126,7 +124,7 @@ def _entries_of(paths: list[Path]) -> _Entries:
     for path in paths:
         try:
             _add_entries(path, entries)
-        except (FileNotFoundError, NotADirectoryError, ValueError):
+        except FileNotFoundError, NotADirectoryError, ValueError:
             raise UpdateError(f"its file {path} is not on this host") from None
         except OSError as error:
             raise UpdateError(f"its file {path} can't be read: {error.strerror}") from None

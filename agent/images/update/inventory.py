@@ -1,7 +1,5 @@
 """Groups this host's containers into services, together with the record of each service's last image change."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from dataclasses import dataclass

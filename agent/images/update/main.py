@@ -4,8 +4,6 @@ It runs outside the agent's systemd unit, so that it finishes its step even if t
 from the job's folder, and writes the plan and any error there.
 """
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

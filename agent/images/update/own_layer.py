@@ -1,7 +1,5 @@
 """Finds data that a container has written outside its volumes, and that recreating the container would delete."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import re

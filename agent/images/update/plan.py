@@ -1,7 +1,5 @@
 """The data that the agent exchanges with the process that updates images."""
 
-from __future__ import annotations
-
 import msgspec
 
 from agent.images.running import RunningImage

@@ -1,7 +1,5 @@
 """The part of planning that updates and rollbacks share: the selection, the hold-backs and the side effects."""
 
-from __future__ import annotations
-
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
@@ -20,7 +18,7 @@ from discovery.wording import some_names
 
 logger = logging.getLogger(__name__)
 
-TagGroup = Sequence[FoundService]
+type TagGroup = Sequence[FoundService]
 """The services that use one tag in one engine. Moving the tag affects all of them, so they are updated or held together."""
 
 

@@ -1,7 +1,5 @@
 """Assigns this host's services to their Compose projects."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from agent.host.services.containers.container_state import mapping

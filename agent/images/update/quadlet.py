@@ -1,7 +1,5 @@
 """Verifies and restarts a Quadlet, which is a systemd unit that Podman generates from a `.container` file."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import logging

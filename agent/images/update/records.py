@@ -1,7 +1,5 @@
 """Stores the last image change of each service durably, so that the change can be finished or rolled back."""
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import re
@@ -19,7 +17,7 @@ logger = logging.getLogger(__name__)
 
 RECORDS_FILE = "updates.json"
 ROLLED_BACK_MAX = 1000
-Phase = Literal["switching", "started", "passed"]
+type Phase = Literal["switching", "started", "passed"]
 
 
 class ServiceRecord(msgspec.Struct):
@@ -70,7 +68,7 @@ def load_records(folder: Path) -> Records:
         return msgspec.json.decode(path.read_bytes(), type=Records)
     except FileNotFoundError:
         return Records()
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         raise UpdateError(f"{path} is damaged; delete it, which forgets the previous images") from None
 
 

@@ -1,7 +1,5 @@
 """Plans a rollback on this host."""
 
-from __future__ import annotations
-
 import logging
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Decides whether services can be recreated without changing anything but their images."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 from posixpath import normpath

@@ -1,7 +1,5 @@
 """Keeps the images that a rollback needs, and removes those that earlier updates have left behind."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 from pathlib import Path

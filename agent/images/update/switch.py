@@ -1,7 +1,5 @@
 """Switches services to the images of a plan, and cleans up once they have passed the health gate."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections.abc import Callable, Iterator, Sequence

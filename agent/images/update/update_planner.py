@@ -1,7 +1,5 @@
 """Plans an update on this host, and downloads its images."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator, Sequence
 

@@ -3,8 +3,6 @@
 Also reports the keys that were authorized only because the node had missed their revocation.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from typing import NamedTuple

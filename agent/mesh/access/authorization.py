@@ -14,8 +14,6 @@ The checks run in this order, and each relies on the earlier ones. Refusal codes
 The node then stores the op, which can take long, so `check_again` repeats the checks of the key, the role and the times.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable
 from typing import Protocol
@@ -36,6 +34,7 @@ from agent.protocol.ops.operators_file import Operator
 from agent.protocol.rights import ADMIN, max_role_for, require_max_role
 from discovery.errors import Refused, RemoteError
 from discovery.lifecycle import State
+lazy from discovery import sshsig
 
 FUTURE_ALLOWANCE_MS = 5_000
 """Maximum time by which an op may be dated ahead of this node's clock."""
@@ -89,8 +88,6 @@ class AuthorizationContext(msgspec.Struct, frozen=True):
 
 
 def verify_sshsig(message: bytes, armored: str, namespace: str) -> Signer:
-    from discovery import sshsig
-
     return sshsig.verify(message, armored, namespace)
 
 

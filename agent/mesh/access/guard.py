@@ -1,7 +1,5 @@
 """Wraps every RPC method of a node in the access check that `agent.protocol.rights` defines for it."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
@@ -38,7 +36,7 @@ from discovery.links import Handler, Link, Tunnel, TunnelHandler
 logger = logging.getLogger(__name__)
 
 
-RecordRefusal = Callable[[Refused, str, Link, str], None]
+type RecordRefusal = Callable[[Refused, str, Link, str], None]
 """Writes a refused call to the audit log. The arguments are the error, the action, the link and the target node."""
 
 
@@ -174,7 +172,7 @@ async def _redact_response(response: Awaitable[object], redact: Redact) -> objec
     return redact(await response)
 
 
-async def _redact_stream(items: AsyncGenerator[object, None], redact: Redact) -> AsyncIterator[object]:
+async def _redact_stream(items: AsyncGenerator[object], redact: Redact) -> AsyncIterator[object]:
     async with contextlib.aclosing(items):
         async for item in items:
             yield redact(item)

@@ -9,8 +9,6 @@ Logins, commands, `qd operators`, `qd doctor` and `qd deploy` all use `accepted_
 A revoked key is accepted nowhere. If both the roster and the file accept a key, the higher role applies.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable, Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Lets only admitted nodes take part in gossip and open member links, and lists the others that try."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Issues the nonces that prevent replay of ops, and rate-limits the audit records of refused unknown keys."""
 
-from __future__ import annotations
-
 import logging
 from collections import OrderedDict, deque
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The interfaces through which `OpProcessor` identifies a signed operation's sender, applies it and logs it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, NamedTuple, Protocol
 

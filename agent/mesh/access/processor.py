@@ -7,15 +7,13 @@ Only the signature grants rights; see `agent.mesh.access.authorization`. The log
 for the key option `from`, which is checked against the login's address.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import TypeVar, cast
+from typing import cast
 
 from agent.chain import Gated, OpEntry
 from agent.chain.admin.admin_record import affected
@@ -53,7 +51,6 @@ from discovery.sshkey import blob_of
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 UNVERIFIED_SIGNER_CODES = frozenset(
     {"unknown_key", "bad_signature", "wrong_namespace", "malformed_signature"}
@@ -74,7 +71,7 @@ def command_of(message: bytes) -> str | None:
     return str(args) if isinstance(args, RunArgs | CopyArgs) else None
 
 
-_Outcome = tuple[TargetOutcome, Callable[[], None] | None]
+type _Outcome = tuple[TargetOutcome, Callable[[], None] | None]
 """The response to an op, and an optional callback to run after the response is sent."""
 
 
@@ -437,7 +434,7 @@ class OpProcessor:
                 op.op_id, op.verb, str(result["result"]), reason, result["code"], last=ends_process
             )
 
-    async def _write_with_reserve(self, op: Op, write: Callable[[], Awaitable[T]]) -> T:
+    async def _write_with_reserve[T](self, op: Op, write: Callable[[], Awaitable[T]]) -> T:
         """Calls `write`. If the disk is full and the op can free space, releases reserved disk space and retries once."""
         try:
             return await write()

@@ -1,12 +1,9 @@
 """Determines the rights of a request's author, from the caller's login and the request's ticket."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, Awaitable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import TypeVar
 
 import msgspec
 
@@ -22,8 +19,6 @@ from discovery.links import Link
 from discovery.wording import span_text
 
 REAUTHORIZE_EVERY_S = 0.5
-
-Result = TypeVar("Result")
 
 
 @dataclass
@@ -89,14 +84,14 @@ class Requesters:
 
     # A request may outlast its ticket, as `qd logs --follow` does, but not the role of the ticket's key.
 
-    async def call_while_accepted(self, work: Awaitable[Result], link: Link, key_line: str) -> Result:
+    async def call_while_accepted[Result](self, work: Awaitable[Result], link: Link, key_line: str) -> Result:
         """Awaits `work`, but raises Refused as soon as the roles of the operator key `key_line` change."""
         with self._watch_roles(link, key_line) as changed:
             return await _unless_changed(work, changed)
 
-    async def stream_while_accepted(
-        self, items: AsyncGenerator[Result, None], link: Link, key_line: str
-    ) -> AsyncGenerator[Result, None]:
+    async def stream_while_accepted[Result](
+        self, items: AsyncGenerator[Result], link: Link, key_line: str
+    ) -> AsyncGenerator[Result]:
         """Yields the items of a stream, but raises Refused as soon as the roles of the operator key `key_line` change."""
         with self._watch_roles(link, key_line) as changed, contextlib.suppress(StopAsyncIteration):
             async with contextlib.aclosing(items):
@@ -118,7 +113,7 @@ class Requesters:
             changed.cancel()
 
 
-async def _unless_changed(work: Awaitable[Result], changed: asyncio.Task[None]) -> Result:
+async def _unless_changed[Result](work: Awaitable[Result], changed: asyncio.Task[None]) -> Result:
     limit = asyncio.timeout(None)
 
     def interrupt(_: object) -> None:

@@ -1,7 +1,5 @@
 """Writes audit records for actions that a client requested without a signed op."""
 
-from __future__ import annotations
-
 import os
 
 from agent.chain.admin.audit_rows import ACCEPTED_KIND

@@ -1,7 +1,5 @@
 """Reports to `qd doctor` which nodes are kept out of the mesh, or get no new keys, because of their version."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import dataclass
 

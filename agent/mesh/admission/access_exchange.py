@@ -1,7 +1,5 @@
 """The caller's half of an exchange of access records, for agents and for `qd`."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Container, Iterable
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol

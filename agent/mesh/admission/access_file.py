@@ -1,7 +1,5 @@
 """Stores a mesh's access set in `access.json`, which `qd` and the agents of one configuration folder share."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterable
 
@@ -30,7 +28,7 @@ def parse_access(data: bytes, mesh: str, genesis: str) -> AccessSet | None:
     try:
         stored = msgspec.json.decode(data, type=_Stored)
         entries = [read_entry(record, mesh, checked=True) for record in stored.records]
-    except (msgspec.MsgspecError, ValueError, QuarterdeckError):
+    except msgspec.MsgspecError, ValueError, QuarterdeckError:
         logger.debug("mesh %s: the access file is damaged", mesh)
         return None
     return AccessSet(mesh, genesis, entries, stored.inherited)

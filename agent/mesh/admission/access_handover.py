@@ -1,7 +1,5 @@
 """Combines a host's access set with the one that an admin brings by `qd deploy` or an invitation. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from agent.chain.admin.access_set import AccessSet

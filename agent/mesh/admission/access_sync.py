@@ -4,8 +4,6 @@ A node that gets new records from outside sends them to the other members at onc
 push/pull, and exchange their records if the digests differ.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

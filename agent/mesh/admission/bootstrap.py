@@ -3,8 +3,6 @@
 All functions are idempotent: existing files are validated, and missing files are created.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import getpass
@@ -41,6 +39,7 @@ from discovery.identity import Identity, check_mesh, id_text, openssh_line, veri
 from discovery.member import Addr, addr_text
 from discovery.sshkey import blob_of, fingerprint
 from discovery.text import os_text
+lazy from agent.mesh.admission.access_handover import handed_over
 
 logger = logging.getLogger(__name__)
 
@@ -291,8 +290,6 @@ def bundled_access(mesh: str, bundle: JoinBundle) -> AccessSet:
 
 
 def _store_access(home: Home, received: AccessSet) -> None:
-    from agent.mesh.admission.access_handover import handed_over  # late: a running agent never joins
-
     nodes = local_nodes(home, received.mesh)
     AccessFile(home, received.mesh).update(lambda own: handed_over(own, received, nodes))
 
@@ -374,6 +371,6 @@ def key_comment() -> str:
     """Returns `user@host`, the comment that ssh-keygen gives its keys."""
     try:
         user = getpass.getuser()
-    except (KeyError, OSError, ImportError):
+    except KeyError, OSError, ImportError:
         user = "operator"
     return os_text(f"{user}@{socket.gethostname()}").replace(" ", "-")

@@ -5,8 +5,6 @@ asks its known peers before it stores anything. If they contradict each other, i
 It then accepts neither members nor operators, until `qd deploy` decides.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable
@@ -27,6 +25,7 @@ from discovery.links import dial
 from discovery.member import Addr
 from discovery.swim import Swim
 from discovery.wording import some_names
+lazy from agent.chain.admin.access_sides import merge_sides
 
 logger = logging.getLogger(__name__)
 
@@ -67,8 +66,6 @@ class CatchUp:
             self._is_due = is_cut_off or bool(self.own.dispute)
 
     async def _merge(self, sides: dict[str, AccessSet]) -> None:
-        from agent.chain.admin.access_sides import merge_sides  # most starts find nothing new
-
         try:
             merged = merge_sides(sides)
         except Refused:

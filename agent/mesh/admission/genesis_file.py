@@ -1,7 +1,5 @@
 """Reads and writes `genesis_operators`, the file with the first operators of a mesh."""
 
-from __future__ import annotations
-
 import base64
 import logging
 from collections.abc import Collection, Iterable

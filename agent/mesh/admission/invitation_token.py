@@ -4,8 +4,6 @@ A token is `qd1_` followed by the base32 encoding of its fields and a checksum. 
 signs only the public half of a key that is derived from it.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import hashlib
@@ -31,7 +29,7 @@ FIRST_KEYS_MAX = 12
 TTL_MIN_MS = 1_000
 TTL_MAX_MS = DAY_MS
 
-Host = Annotated[bytes, Meta(min_length=2, max_length=65)]
+type Host = Annotated[bytes, Meta(min_length=2, max_length=65)]
 """A packed host: the byte `4` or `6` followed by a binary IP address, or `n` followed by a host name."""
 
 

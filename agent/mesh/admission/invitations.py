@@ -5,20 +5,20 @@ The access set holds all state. The holder of a token logs in as `join`, over SS
 Expiry depends only on this node's clock.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from weakref import WeakSet
 
 from agent.chain.admin.access_record import AccessRecord, read_entry
 from agent.chain.admin.access_set import Offer
 from agent.chain.admin.access_state import Invitation
 from agent.mesh.admission.access_exchange import first_page, to_wire_records
+from agent.mesh.admission.access_sync import AccessSync
+from agent.mesh.admission.join_bundle import JoinBundles
 from agent.protocol.api.admission import (
     ADDRS_MAX,
     ADMISSION,
@@ -42,11 +42,7 @@ from discovery.member import Addr, addr_text
 from discovery.rpc import Empty
 from discovery.sshkey import blob_of, pub_fingerprint
 from discovery.wording import span_text
-
-if TYPE_CHECKING:
-    from agent.mesh.admission.access_sync import AccessSync
-    from agent.mesh.admission.join_bundle import JoinBundles
-    from discovery.links import Handler, Link
+lazy from discovery.links import Handler, Link
 
 logger = logging.getLogger(__name__)
 

@@ -1,7 +1,5 @@
 """Builds the bundle that this node sends to a joining host: the mesh's keys and the addresses of members."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Replaces this machine's operator key and client key, for when another machine has copies of them."""
 
-from __future__ import annotations
-
 import logging
 import re
 from pathlib import Path

@@ -15,15 +15,13 @@ After a removal, a host of another version is sent no key. No rotation starts wh
 the old key would cut that host off.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
 import os
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
 from agent.chain.admin.admin_state import AdminState
 from agent.mesh.admission.keyring import (
@@ -57,9 +55,7 @@ from discovery.seal import KEY_BYTES, Keyring, Opener
 from discovery.time_units import HOUR_MS
 from discovery.topic import Topic
 from discovery.wording import counted
-
-if TYPE_CHECKING:
-    from discovery.links import Handler, Link
+lazy from discovery.links import Handler, Link
 
 logger = logging.getLogger(__name__)
 

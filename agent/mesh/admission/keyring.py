@@ -16,8 +16,6 @@ file has only the first line::
 Nodes with the same configuration folder share the file. Writers lock the folder, and never lower the generation.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import contextlib
@@ -47,9 +45,9 @@ OLD_KEYS_MAX = 6
 RING_CONTEXT = b"quarterdeck/ring/1\0"
 RING_MAX_BYTES = 1024
 
-Key = Annotated[bytes, Meta(min_length=KEY_BYTES, max_length=KEY_BYTES)]
-RetireMs = Annotated[int, Meta(ge=0, le=RETIRE_MAX_MS)]
-RingOrder = tuple[int, bytes]
+type Key = Annotated[bytes, Meta(min_length=KEY_BYTES, max_length=KEY_BYTES)]
+type RetireMs = Annotated[int, Meta(ge=0, le=RETIRE_MAX_MS)]
+type RingOrder = tuple[int, bytes]
 """The version of a ring: (generation, checksum). If two rings differ, the one with the greater version wins."""
 
 

@@ -1,7 +1,5 @@
 """A running node's access set. New records take effect at once, also while the disk can't store them."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable
 from functools import partial

@@ -1,7 +1,5 @@
 """Gets a starting node admitted, if its configuration folder has the means: an invitation, or a mesh admin's key."""
 
-from __future__ import annotations
-
 import logging
 
 from agent.chain.admin.access_record import AccessRecord, signed_record
@@ -16,6 +14,7 @@ from agent.system.runtime.event_log import wall_ms
 from discovery.error_log import log_and_ignore
 from discovery.errors import LocalError, Refused
 from discovery.identity import id_text
+lazy from agent.mesh.admission.rekey import replace_node_key
 
 logger = logging.getLogger(__name__)
 
@@ -45,7 +44,6 @@ def adopt_joined_key(settings: Settings, home: Home) -> None:
             membership = members.get(id_text(own.id))
             if membership is not None and membership.op_id is not None and admitted is None:
                 return
-            from agent.mesh.admission.rekey import replace_node_key  # late: rarely needed
 
             replace_node_key(home, mesh, node, joined)
         joined_file.unlink()

@@ -5,8 +5,6 @@ different node with the same name, and loses the settings that operators made fo
 and client key would let root on either machine command the other.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import logging

@@ -9,8 +9,6 @@ The role limits what that mesh's nodes may read. An op is authorized by its own 
 mesh without access gets only this mesh's summary.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable
@@ -75,7 +73,7 @@ class AuthorizedMeshes:
                 path = self._home.mesh_identity_file(mesh)
                 try:
                     line = path.with_name(path.name + ".pub").read_text(encoding="ascii")
-                except (OSError, UnicodeDecodeError):
+                except OSError, UnicodeDecodeError:
                     continue
                 pub = openssh_pub(line.strip())
                 if pub:

@@ -1,7 +1,5 @@
 """Emits events when nodes of other meshes join, change state or depart, and keeps a list of the departed nodes."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping
 from typing import NamedTuple

@@ -6,8 +6,6 @@ source, and only while a reader needs the data. When a stream breaks, the direct
 a full update replaces them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib
@@ -16,6 +14,7 @@ import random
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator
 from functools import partial
+from itertools import batched
 from typing import Protocol
 
 import msgspec
@@ -268,7 +267,7 @@ class DirectoryClient:
         except Refused as error:
             # An agent proves its host key before it refuses a login.
             return error.code == "login"
-        except (QuarterdeckError, TimeoutError):
+        except QuarterdeckError, TimeoutError:
             return False
         return True
 
@@ -437,8 +436,8 @@ class DirectoryClient:
     async def _verify_entries(self, entries: list[NodeEntry]) -> None:
         """Verifies record signatures in small batches, so that merging the records later doesn't block the event loop."""
         async with self._verify_lock:
-            for start in range(0, len(entries), VERIFY_BATCH):
-                for entry in entries[start : start + VERIFY_BATCH]:
+            for batch in batched(entries, VERIFY_BATCH):
+                for entry in batch:
                     self._federation.directory.verified_record(entry.record)
                 await asyncio.sleep(0)
 
@@ -447,7 +446,7 @@ class DirectoryClient:
 
 
 async def _read_frames(
-    stream: AsyncGenerator[Frame, None], timeout_s: float = FRAME_TIMEOUT_S
+    stream: AsyncGenerator[Frame], timeout_s: float = FRAME_TIMEOUT_S
 ) -> AsyncIterator[Frame]:
     """Yields the validated frames of a directory stream.
 

@@ -1,7 +1,5 @@
 """Reacts to changes in the directory of other meshes: emits events, manages subscriptions and notifies views."""
 
-from __future__ import annotations
-
 import logging
 import time
 from typing import Protocol

@@ -4,8 +4,6 @@ A subscriber, called a follower, gets all rows once, and then only the changes. 
 appended to a `DeltaLog` that all followers read. A follower that falls too far behind gets all rows again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -300,7 +298,7 @@ class DirectoryServer:
     def methods(self) -> dict[str, Handler]:
         return {**DIRECTORY.serve(self.directory)}
 
-    async def directory(self, link: Link, request: DirectoryRequest) -> AsyncGenerator[Frame, None]:
+    async def directory(self, link: Link, request: DirectoryRequest) -> AsyncGenerator[Frame]:
         scope = request["scope"]
         kind = link.login.kind
         if scope == "mesh" and kind == "mesh":

@@ -1,12 +1,9 @@
 """Calls an RPC method on many nodes in parallel, with a short timeout, and reports which nodes didn't respond."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Container, Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import Generic, TypeVar
 
 import msgspec
 
@@ -19,7 +16,7 @@ from agent.protocol.unanswered import Unanswered
 from discovery.errors import QuarterdeckError, Refused
 from discovery.identity import id_text
 from discovery.member import Member
-from discovery.rpc import Method, Request, Response
+from discovery.rpc import Method
 from discovery.swim import Swim
 
 logger = logging.getLogger(__name__)
@@ -28,11 +25,9 @@ logger = logging.getLogger(__name__)
 CALL_TIMEOUT_S = 1.0
 CONCURRENT_MAX = 64
 
-RowType = TypeVar("RowType")
-
 
 @dataclass
-class Responses(Generic[Response]):
+class Responses[Response]:
     """The result of a parallel call: each successful node with its response, and the names of the nodes that failed."""
 
     received: list[tuple[Member, Response]] = field(default_factory=list)
@@ -101,7 +96,7 @@ class Fanout:
                 notes.append(Note(record.name, f"away, so {consequence}", AWAY))
         return notes
 
-    async def call_all(
+    async def call_all[Request, Response](
         self,
         members: Iterable[Member],
         method: Method[Request, Response],
@@ -159,7 +154,7 @@ def rows_of(response: object, key: str = "rows") -> list[Row]:
     return checked_rows(response.get(key)) if isinstance(response, dict) else []
 
 
-def checked_rows(rows: Sequence[RowType] | None) -> list[RowType]:
+def checked_rows[RowType](rows: Sequence[RowType] | None) -> list[RowType]:
     """Sanitizes unvalidated rows from another node: keeps the first ROWS_PER_NODE, and drops those that aren't dicts."""
     if not isinstance(rows, list):
         return []

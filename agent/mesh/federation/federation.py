@@ -5,8 +5,6 @@ messages to them, runs their timers, and executes their effects. Lease claims ar
 summaries with the mesh's key.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

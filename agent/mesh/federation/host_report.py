@@ -4,8 +4,6 @@ The report is part of the summary that the mesh publishes. When the summaries st
 distinguish planned downtime from an outage.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from agent.chain.admin.admin_state import Planned

@@ -1,7 +1,5 @@
 """Loads this mesh's identity key and the directory of other meshes, and looks up nodes and relays in any mesh."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Annotated
 

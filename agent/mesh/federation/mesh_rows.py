@@ -1,7 +1,5 @@
 """Builds the rows of `qd meshes`, one per mesh."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping

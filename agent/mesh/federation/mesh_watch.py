@@ -1,7 +1,5 @@
 """Monitors other meshes for outages: records their summaries in the `WatchTable`, and persists that table."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Iterable

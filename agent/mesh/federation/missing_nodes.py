@@ -6,8 +6,6 @@ When the last nodes of a mesh leave, no publisher remains to list them, so this 
 It can thereby detect a mesh whose hosts were all shut down and haven't returned.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import logging
 import time

@@ -5,8 +5,6 @@ mesh name. A node of any mesh with that name responds with its mesh's public key
 conflict is only reported, as an event and in `qd doctor`.
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import os
@@ -130,7 +128,7 @@ class NameConflicts:
         member = self._swim.members.get(sender)
         try:
             notice = _decoder.decode(body)
-        except (msgspec.MsgspecError, ValueError):
+        except msgspec.MsgspecError, ValueError:
             return
         if sender == self._context.id or (member is not None and member.present):
             return

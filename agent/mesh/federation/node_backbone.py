@@ -4,8 +4,6 @@ The backbone is either a NATS cluster, or a gossip pool of the nodes that can pu
 NATS cluster is unavailable, the pool is the fallback, and views show that. Callers use both through the same methods.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import logging
@@ -13,7 +11,7 @@ import time
 from collections import Counter
 from collections.abc import Iterable
 from math import inf
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 import msgspec
 
@@ -41,11 +39,9 @@ from discovery.seal import BACKBONE, Keyring, Opener, Replayed, SealError
 from discovery.summary import SignedSummary
 from discovery.swim.effects import Effect, Evicted, Joined, PushPull
 from discovery.wording import counted
-
-if TYPE_CHECKING:
-    from discovery.backbone.gossip_backbone import GossipBackbone
-    from discovery.backbone.nats_backbone import NatsBackbone
-    from discovery.backbone.nats_login import NatsLogin
+lazy from discovery.backbone.gossip_backbone import GossipBackbone
+lazy from discovery.backbone.nats_backbone import NatsBackbone
+lazy from discovery.backbone.nats_login import NatsLogin, parse_login
 
 logger = logging.getLogger(__name__)
 
@@ -205,8 +201,6 @@ class NodeBackbone:
     # --- the gossip pool
 
     def _start_pool(self) -> None:
-        from discovery.backbone.gossip_backbone import GossipBackbone
-
         record = self._swim.local.record
         if self._pool is not None or self._key is None:
             return
@@ -404,8 +398,6 @@ class NodeBackbone:
     # --- NATS
 
     def _start_nats(self) -> None:
-        from discovery.backbone.nats_backbone import NatsBackbone
-
         assert self._key is not None and self._federation.identity is not None
         self._nats = NatsBackbone(
             urls=self._urls,
@@ -422,8 +414,6 @@ class NodeBackbone:
 
     def _read_nats_login(self) -> NatsLogin | None:
         """Reads the NATS credentials file. Returns None if none is configured, and raises LocalError if it is unusable."""
-        from discovery.backbone.nats_login import parse_login
-
         path = self._context.settings.nats_credentials
         if path is None:
             return None

@@ -1,7 +1,5 @@
 """Counts the hosts of this mesh for its summary."""
 
-from __future__ import annotations
-
 from agent.chain.admin.admin_state import AdminState
 from agent.mesh.federation.host_report import (
     EMPTY_REPORT,

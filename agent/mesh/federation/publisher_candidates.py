@@ -6,8 +6,6 @@ only while it holds the lease. It stays on the backbone until its process exits,
 leave message as a shutdown.
 """
 
-from __future__ import annotations
-
 import time
 from itertools import islice
 

@@ -4,8 +4,6 @@ A mesh's signed summary names its publisher, so a relay can find the publisher e
 A publisher behind NAT can't be dialled, so it keeps backbone links open, over which other meshes relay to it.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Container, Iterable
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 The summary is built, signed and sent at each lease renewal, and also when a node joins, leaves or changes state.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -4,8 +4,6 @@ A change is sent promptly to a few members. Members also compare a checksum of t
 exchange (push/pull), and repair any difference.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

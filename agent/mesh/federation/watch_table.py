@@ -4,8 +4,6 @@ Each node has a copy of the table. Of two entries for one mesh, every node keeps
 `WatchedMesh.rank`. That choice doesn't depend on the node's clock, so the copies converge.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 from enum import Enum
@@ -25,7 +23,7 @@ SETTLE_S = 15.0
 RENEWALS_PER_WRITE = 300
 """An unchanged entry is stored and replicated once per this many summaries: every ten minutes."""
 
-Natural = Annotated[int, msgspec.Meta(ge=0, le=2**62)]
+type Natural = Annotated[int, msgspec.Meta(ge=0, le=2**62)]
 
 
 class MeshState(Enum):

@@ -13,7 +13,7 @@ ENTRIES_PER_CALL = 100
 """Maximum number of inventory entries per call. Verifying their signatures takes about 20 ms."""
 KNOWN_MAX = 20_000
 
-Age = Annotated[int, Meta(ge=0, le=2**48)]
+type Age = Annotated[int, Meta(ge=0, le=2**48)]
 
 
 class Greeting(msgspec.Struct, array_like=True):

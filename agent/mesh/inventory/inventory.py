@@ -7,8 +7,6 @@ Members regularly compare their inventories; see `inventory_sync`. The replicate
 chain) lists the nodes that were killed or removed on purpose.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib
@@ -124,7 +122,7 @@ class Inventory:
                 known = msgspec.msgpack.decode(packed, type=KnownNode)
                 # the signature was verified on arrival
                 entry = read_entry(known, self._context.mesh, lambda *_: True)
-            except (QuarterdeckError, msgspec.MsgspecError, ValueError, TypeError):
+            except QuarterdeckError, msgspec.MsgspecError, ValueError, TypeError:
                 logger.debug("deleting the unreadable inventory entry %s", key)
                 self._write(key, None)
                 continue

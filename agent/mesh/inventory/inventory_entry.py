@@ -7,8 +7,6 @@ When two entries for a node are merged, the higher incarnation (restart counter)
 of departure wins: a leave message, then an exited process, then mere silence.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterable, Mapping
 from typing import Annotated
 
@@ -32,10 +30,10 @@ FORGOTTEN_GRACE_MS = 10 * MINUTE_MS
 UNTRACKED_KIND = "console"
 """Kind of node that is never reported as away."""
 
-EntryVersion = tuple[int, int, int]
+type EntryVersion = tuple[int, int, int]
 """The version of an entry: (incarnation, rank of the departure's evidence, start time in the host facts)."""
-Verify = Callable[[bytes, bytes, bytes], bool]
-Time = Annotated[int, Meta(ge=0, le=2**53)]
+type Verify = Callable[[bytes, bytes, bytes], bool]
+type Time = Annotated[int, Meta(ge=0, le=2**53)]
 
 
 class HostCard(msgspec.Struct, frozen=True, array_like=True):

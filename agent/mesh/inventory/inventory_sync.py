@@ -5,8 +5,6 @@ their periodic state exchange (push/pull). If the checksums differ, the two memb
 lacks.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

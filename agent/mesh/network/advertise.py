@@ -3,8 +3,6 @@
 The addresses can change at runtime, such as through DHCP, or when the network comes up after the agent.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """Checks whether a host's agent and sshd accept new connections, by waiting for their `SSH-` banner."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Iterable

@@ -1,14 +1,9 @@
 """Limits on the number of rows in requests and responses."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from itertools import islice
-from typing import TypeVar
 
 from discovery.errors import RemoteError
-
-Item = TypeVar("Item")
 
 LIMIT_MAX = 10_000
 ROWS_PER_FRAME = 400
@@ -25,7 +20,7 @@ def checked_count(key: str, value: int, limit: int = LIMIT_MAX) -> int:
     return value
 
 
-def chunked(items: Iterable[Item], size: int) -> Iterator[list[Item]]:
+def chunked[Item](items: Iterable[Item], size: int) -> Iterator[list[Item]]:
     """Yields the items in lists of at most `size`; one empty list when there are none."""
     iterator = iter(items)
     yield list(islice(iterator, size))

@@ -5,8 +5,6 @@ users compare the timestamps of logs and events. A node reports its own skew in 
 also reaches other meshes. The comparison also confirms or corrects the node's steady clock.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Collection
 
@@ -16,6 +14,7 @@ from agent.system.clocks.steady_clock import CLOCK
 from agent.system.runtime.event_log import wall_ms
 from discovery.swim import Swim
 from discovery.time_units import DAY_MS
+lazy from agent.text.formatting import age
 
 logger = logging.getLogger(__name__)
 
@@ -145,8 +144,6 @@ def has_wrong_clock(swim: Swim, start_ms: int, running_s: float) -> bool:
 
 def skew_text(ahead_ms: int) -> str:
     """Returns a description such as `clock 1h ahead of the others`, or an empty string for no skew."""
-    from agent.text.formatting import age  # imported here because an idle agent needs no views
-
     if not ahead_ms:
         return ""
     direction = "ahead of" if ahead_ms > 0 else "behind"

@@ -5,8 +5,6 @@ crash is detected as soon as the connection closes. Links to a gateway and to pu
 node is reachable even if it can't be dialled. Other links are closed after IDLE_CLOSE_S without use.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -28,7 +26,7 @@ from discovery.gossip_pool import GossipPool
 from discovery.identity import Identity
 from discovery.links import Handler, Link
 from discovery.member import Addr, Member, addr_text
-from discovery.rpc import Method, Request, Response
+from discovery.rpc import Method
 from discovery.swim import SendOverLink
 from discovery.topic import Topic
 
@@ -197,13 +195,13 @@ class ConnectionPool:
         task = self._queued.get(member.id) or shared_task(self._queued, member.id, dial_in_turn())
         return await asyncio.shield(task)
 
-    async def call(
+    async def call[Request, Response](
         self, member: Member, method: Method[Request, Response], request: Request, timeout_s: float
     ) -> Response:
         """Calls a method on a member. Any response, including a refusal, marks the member as alive."""
         return await self.call_over(member.id, await self.link_to(member), method, request, timeout_s)
 
-    async def call_queued(
+    async def call_queued[Request, Response](
         self, member: Member, method: Method[Request, Response], request: Request, timeout_s: float
     ) -> Response:
         """Calls a method on a member for background work, which may have to queue for a dial.
@@ -213,7 +211,7 @@ class ConnectionPool:
         link = await self._queued_link(member)
         return await self.call_over(member.id, link, method, request, self.scale_timeout(timeout_s))
 
-    async def call_over(
+    async def call_over[Request, Response](
         self, node: int, link: Link, method: Method[Request, Response], request: Request, timeout_s: float
     ) -> Response:
         """Calls a member over a specific link.

@@ -4,8 +4,6 @@ This node logs in to a member of its own mesh with its node key, as `member_logi
 another mesh as `mesh`, with the identity key of its own mesh.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

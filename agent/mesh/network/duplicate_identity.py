@@ -6,8 +6,6 @@ on later starts, when the original may only be rebooting. If both hosts run anyw
 from both report the duplicate.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -135,7 +133,7 @@ class DuplicateIdentity:
         """
         try:
             name, addr, start = msgspec.msgpack.decode(report, type=tuple[str, str, int])
-        except (msgspec.MsgspecError, ValueError):
+        except msgspec.MsgspecError, ValueError:
             return
         host = f"{name[:128]} at {addr[:80]}"
         now = self._now()

@@ -4,14 +4,12 @@ Each attempt has a head start before the next one begins. So the preferred attem
 one costs no more than its head start.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import deque
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from discovery.error_log import log_gathered_errors
 from discovery.errors import QuarterdeckError, Refused, Unreachable
@@ -21,7 +19,6 @@ from discovery.member import Addr
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 ADDR_HEAD_START_S = 0.2
 
@@ -34,7 +31,7 @@ class AllFailed(Exception):
         self.errors = errors
 
 
-async def first_success(
+async def first_success[T](
     attempts: Sequence[Callable[[], Coroutine[Any, Any, T]]],
     *,
     head_start_s: float,
@@ -120,7 +117,7 @@ async def dial_any(
         raise most_useful_error(error.errors) from error
 
 
-def shared_task(
+def shared_task[T](
     tasks: dict[int, asyncio.Task[T]], node: int, work: Coroutine[Any, Any, T]
 ) -> asyncio.Task[T]:
     """Starts a task that several callers can await, and keeps it in `tasks[node]` until it is done.

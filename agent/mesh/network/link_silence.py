@@ -1,7 +1,5 @@
 """Distinguishes an idle or slow link from one whose peer is frozen or unreachable."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

@@ -3,8 +3,6 @@
 A node behind NAT can't be dialled from outside, so the public hosts relay connections to it over these links.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import logging
 import time

@@ -4,8 +4,6 @@ A link on which a call timed out gets no new calls until it responds again, beca
 network path silently dead. Running calls are unaffected.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import time
@@ -14,7 +12,7 @@ from math import inf
 from agent.protocol.api.nodes import HELLO
 from discovery.errors import Unreachable
 from discovery.links import Link
-from discovery.rpc import Empty, Method, Request, Response
+from discovery.rpc import Empty, Method
 
 logger = logging.getLogger(__name__)
 
@@ -104,7 +102,7 @@ class OpenLinks:
             if link in links:
                 self._unresponsive |= {other: now for other in links if other.last_response_at < since}
 
-    async def call(
+    async def call[Request, Response](
         self, link: Link, method: Method[Request, Response], request: Request, timeout_s: float
     ) -> Response:
         """Calls a method over a link, and marks the link unresponsive when nothing comes back."""

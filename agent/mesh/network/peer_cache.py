@@ -8,8 +8,6 @@ A new member is saved promptly, in case this node is killed in its first minute.
 to limit disk writes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time
@@ -34,7 +32,7 @@ REFRESH_S = HOUR_S
 WRITE_DELAY_S = 0.5
 """Delay before saving, so that members that join together cause only one write."""
 
-Times = Mapping[Addr, int]
+type Times = Mapping[Addr, int]
 """Unix seconds at which a member was last present, by address."""
 
 

@@ -5,8 +5,6 @@ or only new connections, or a path drops large packets. NAT isn't a problem as l
 member.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

@@ -17,8 +17,6 @@ Refusals and timeouts are counted as `relay_CODE`:
 - `idle`: a tunnel was closed after `idle_s` without data.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """Chooses the relays to try for a node that can't be dialled directly."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from discovery.member import Member

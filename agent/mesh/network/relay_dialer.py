@@ -1,7 +1,5 @@
 """Opens SSH links through relays, for nodes that can't be dialled directly. `relay` implements the relay's side."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import socket

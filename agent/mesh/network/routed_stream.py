@@ -4,8 +4,6 @@ A healthy stream, such as a slow search or a quiet log, may send nothing for a l
 detected by probing the connection, not by a timeout between items.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -16,7 +14,7 @@ from agent.mesh.network.router import PROBE_AFTER_S, PROBE_TIMEOUT_S, Router
 from discovery.errors import Unreachable
 from discovery.links import Link
 from discovery.member import Member
-from discovery.rpc import Request, Response, StreamMethod
+from discovery.rpc import StreamMethod
 
 logger = logging.getLogger(__name__)
 
@@ -24,9 +22,9 @@ RECOVERY_TIMEOUT_S = 7.0
 """Time for a silent link to recover. Short enough that the error reaches a client within its timeout of 10 s."""
 
 
-async def routed_stream(
+async def routed_stream[Request, Response](
     router: Router, target: Member, method: StreamMethod[Request, Response], request: Request
-) -> AsyncGenerator[Response, None]:
+) -> AsyncGenerator[Response]:
     """Yields the items of a node's stream. Raises Unreachable if the node stops responding.
 
     Until the first item arrives, the request may be repeated once on another route, so the method must only read.

@@ -4,8 +4,6 @@ The target's host key is verified on every route, so a relay can neither read th
 `direct_dialer` and `relay_dialer` open the links, and this module chooses between them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -38,11 +36,11 @@ from discovery.identity import Identity
 from discovery.links import Link
 from discovery.member import Member
 from discovery.nat import is_behind_nat
-from discovery.rpc import Declaration, Empty, Method, Request, Response
+from discovery.rpc import Declaration, Empty, Method
 
 logger = logging.getLogger(__name__)
 
-Via = Literal["direct", "relay"]
+type Via = Literal["direct", "relay"]
 
 RELAYS_RETRY_S = 30.0
 """Time for which ordinary hosts aren't used as relays to a node that responds over UDP, but timed out on every route.
@@ -129,7 +127,7 @@ class Router:
             task = shared_task(self._connecting, target.id, self._connect(target))
         return await asyncio.shield(task)
 
-    def with_ticket(
+    def with_ticket[Request, Response](
         self, target: Member, method: Declaration[Request, Response], request: Request
     ) -> Request:
         """Adds the operator's signed proof (ticket) to an outgoing request, if its method needs one.
@@ -138,7 +136,7 @@ class Router:
         """
         return with_ticket(self._identity, target, method, request)
 
-    async def call(
+    async def call[Request, Response](
         self, target: Member, method: Method[Request, Response], request: Request, timeout_s: float
     ) -> tuple[Response, Via]:
         """Calls a method on a node, and returns (response, route). Raises the errors of `link_to` and `Link.call`.
@@ -172,7 +170,7 @@ class Router:
                 elif task is not None and not task.cancelled():
                     task.exception()  # This keeps asyncio from logging the losing attempt's error.
 
-    async def _first_response(
+    async def _first_response[Response](
         self, link: Link, first: asyncio.Task[tuple[Response, Via]], retry: asyncio.Task[tuple[Response, Via]]
     ) -> tuple[Response, Via]:
         """Returns whichever response arrives first: to the call `first` on the unresponsive `link`, or to its `retry`."""
@@ -201,13 +199,13 @@ class Router:
         if await is_silent(link, self.scale_timeout(PROBE_TIMEOUT_S)):
             await self.reroute(target, link)
 
-    async def _call_on_other_route(
+    async def _call_on_other_route[Request, Response](
         self, target: Member, method: Method[Request, Response], request: Request, timeout_s: float
     ) -> tuple[Response, Via]:
         link, via = await self.link_to(target)
         return await self._call_over(target, link, via, method, request, timeout_s)
 
-    async def _call_over(
+    async def _call_over[Request, Response](
         self,
         target: Member,
         link: Link,

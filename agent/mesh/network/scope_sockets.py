@@ -4,8 +4,6 @@ Sockets are opened and closed as the addresses change. The pair on 127.0.0.1 is 
 open.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ Each address is sent one join message, called a greeting. These sources are trus
 responds must authenticate itself.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time
@@ -23,6 +21,7 @@ from discovery.gossip_pool import GossipPool
 from discovery.identity import id_text
 from discovery.lease_claim import TIERS
 from discovery.member import Addr
+lazy from discovery.mdns import Mdns
 
 KNOWN_MAX = 64
 BROWSE_S = 15.0
@@ -147,8 +146,6 @@ class Seeds:
 
         A console browses but doesn't announce itself, because its machine may be on any network.
         """
-        from discovery.mdns import Mdns
-
         advertised = self.advertised
         while True:
             advertised.changed.clear()

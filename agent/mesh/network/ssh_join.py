@@ -8,8 +8,6 @@
 Any machine can respond at the dialled address, so it is sent no other node's records unless its host key is a member's.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hmac
 import logging

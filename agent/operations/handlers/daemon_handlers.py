@@ -1,7 +1,5 @@
 """Handler of ops on a single daemon of this node: start, stop, restart."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import cast

@@ -1,7 +1,5 @@
 """Handlers of the ops on this node as a whole, and on its mesh."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -1,7 +1,5 @@
 """Dispatches each authorized op to the handler for its verb."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 from typing import NamedTuple
 

@@ -4,12 +4,9 @@ On joining, the node fetches the admin chain from another member and applies its
 until that is done, or until ORDERS_WAIT_S has passed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from agent.chain.admin.orders import Order, pending_orders
 from agent.chain.journal.effects import record_effect
@@ -28,9 +25,7 @@ from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError, Refused
 from discovery.identity import id_text
 from discovery.swim import Swim
-
-if TYPE_CHECKING:
-    from agent.chain.admin.admin_state import AdminState
+lazy from agent.chain.admin.admin_state import AdminState
 
 logger = logging.getLogger(__name__)
 

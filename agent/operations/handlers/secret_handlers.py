@@ -3,8 +3,6 @@
 The encrypted value is attached to the op, and is saved to disk before the record that refers to it is committed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
@@ -20,7 +18,7 @@ from agent.spec.secret_rights import lacks_secrets
 from discovery.errors import Refused, RemoteError
 from discovery.versions import secrets_withheld
 
-CheckContact = Callable[[AddContact, bytes], Awaitable[None]]
+type CheckContact = Callable[[AddContact, bytes], Awaitable[None]]
 """Takes a new contact and its URL. Raises Refused if this host can't send to it."""
 
 

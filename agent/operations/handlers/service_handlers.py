@@ -1,7 +1,5 @@
 """Handles ops on services and processes. A daemon takes precedence over a unit or container of the same name."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass
 
@@ -16,6 +14,7 @@ from agent.programs.engine import Engine
 from agent.protocol.ops.message import UNIT_VERBS, Op
 from agent.protocol.ops.op_args import Service, StopProcess, Unit
 from discovery.errors import Refused
+lazy from agent.host.services.stop_process import open_process, stop_process
 
 
 @dataclass
@@ -34,13 +33,9 @@ class ServiceHandlers:
         }
 
     def _check_process(self, op: Op) -> None:
-        from agent.host.services.stop_process import open_process
-
         os.close(open_process(op.args_as(StopProcess), self.services.node))
 
     async def _stop_process(self, op: Op, by: str) -> ApplyResult:
-        from agent.host.services.stop_process import stop_process
-
         return ApplyResult(*await stop_process(op.args_as(StopProcess), self.services.node))
 
     async def _find_unit(self, op: Op) -> FoundService:

@@ -4,9 +4,7 @@ An action is identified by its kind and its target. While an action is under way
 again. `document` returns the fields that recordings and replays show.
 """
 
-from __future__ import annotations
-
-from typing import ClassVar, TypeAlias
+from typing import ClassVar
 
 import msgspec
 
@@ -14,7 +12,7 @@ from agent.programs.reconciler.inputs import Id
 from agent.protocol.maintenance_state import MaintenanceState
 from discovery.errors import LocalError
 
-Key: TypeAlias = tuple[str, Id | None]
+type Key = tuple[str, Id | None]
 
 
 class DispatchError(LocalError):
@@ -152,7 +150,7 @@ class CommitMaintenanceTransition(
         return self.state.value
 
 
-Action: TypeAlias = (
+type Action = (
     StartDaemon
     | StopDaemon
     | ApplyBackoff

@@ -5,11 +5,8 @@ starts its chain's stabilisation period, a cooldown in which the chain isn't pul
 fails, the action's reservation is released, as if the action had never been admitted.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right, insort
 from collections.abc import Callable
-from typing import TypeAlias
 
 import msgspec
 
@@ -53,7 +50,7 @@ class Gate(msgspec.Struct, frozen=True, tag_field="verdict", tag="gate"):
     reason: str
 
 
-Verdict: TypeAlias = Admit | Defer | Gate
+type Verdict = Admit | Defer | Gate
 ADMIT = Admit()
 
 

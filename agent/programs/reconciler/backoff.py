@@ -6,8 +6,6 @@ shortens an active backoff. If a disk was full at the last crash, the backoff an
 disk has room.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable
 

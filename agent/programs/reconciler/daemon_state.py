@@ -4,11 +4,8 @@ Crashes count against the version that crashed. A daemon's crash history is rese
 it is no longer meant to run.
 """
 
-from __future__ import annotations
-
 import logging
 import math
-from typing import TYPE_CHECKING
 
 from agent.programs.reconciler.inputs import (
     AdminOp,
@@ -21,9 +18,7 @@ from agent.programs.reconciler.inputs import (
 from agent.programs.reconciler.state import Daemon, EngineState
 from agent.protocol.failure_record import FailureRecord
 from discovery.time_units import HOUR_MS
-
-if TYPE_CHECKING:
-    from agent.programs.reconciler.node_lifecycle import Transition
+lazy from agent.programs.reconciler.node_lifecycle import Transition
 
 logger = logging.getLogger(__name__)
 

@@ -1,7 +1,5 @@
 """The desired state: which daemons should run, how many replicas should exist, and which this node stores."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 import msgspec

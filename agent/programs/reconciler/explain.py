@@ -3,8 +3,6 @@
 Actions don't carry their reason, so it is derived from the engine's state.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

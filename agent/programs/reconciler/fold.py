@@ -5,8 +5,6 @@ state, and no sequence of events raises an exception. The current time is the hi
 never goes back. Maintenance uses the time of the last tick instead.
 """
 
-from __future__ import annotations
-
 import heapq
 import logging
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Detects an idle engine, which can tick less often and so wake the process less."""
 
-from __future__ import annotations
-
 from agent.programs.reconciler.state import EngineState
 from agent.protocol.maintenance_state import MaintenanceState
 from discovery.lifecycle import State

@@ -5,11 +5,9 @@ when it takes the event. `qd agent --record` writes these structs to a file, one
 `decode_line`. To add an event, add a struct and list it in `Event`.
 """
 
-from __future__ import annotations
-
 import json
 from enum import StrEnum
-from typing import Annotated, Literal, TypeAlias
+from typing import Annotated, Literal
 
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
@@ -18,7 +16,7 @@ from agent.protocol.daemon_health import DaemonHealth
 from agent.protocol.maintenance_state import MaintenanceState
 from discovery.errors import LocalError
 
-Id: TypeAlias = int | str
+type Id = int | str
 """Id of a node, chain or daemon. A number never equals a string; numbers sort first."""
 
 
@@ -41,8 +39,8 @@ class Stamped(msgspec.Struct, frozen=True, kw_only=True, tag_field="event"):
     at_ms: int = 0
 
 
-Count: TypeAlias = Annotated[int, Meta(ge=0)]
-Duration: TypeAlias = Annotated[int, Meta(ge=0)]
+type Count = Annotated[int, Meta(ge=0)]
+type Duration = Annotated[int, Meta(ge=0)]
 
 
 class Tick(Stamped, frozen=True, tag="tick"):
@@ -233,7 +231,7 @@ class Scores(Stamped, frozen=True, tag="scores"):
     scores: dict[str, float | None]
 
 
-AdminVerb: TypeAlias = Literal[
+type AdminVerb = Literal[
     "drain",
     "resume",
     "cordon",
@@ -365,7 +363,7 @@ class Shutdown(Stamped, frozen=True, tag="shutdown"):
     """An event that ends the node loop. Events that are queued after it aren't applied."""
 
 
-Event: TypeAlias = (
+Event = (
     Tick
     | Started
     | Synced

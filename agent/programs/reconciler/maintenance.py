@@ -5,8 +5,6 @@ An operator's op moves the node to ENTERING or EXITING immediately. Every other 
 sequence. Duplicate and outdated observations are ignored.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from agent.protocol.maintenance_state import MaintenanceState

@@ -5,8 +5,6 @@ the cause on, and three below the budget minus a margin turn it off. A missing m
 the process counts as one late sample, however long it was.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from agent.programs.reconciler.tuning import EngineConfig

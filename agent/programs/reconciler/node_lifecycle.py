@@ -5,8 +5,6 @@ joined, drained or in maintenance, degraded. So an operator's drain wins over au
 restores the state that the update interrupted. `lifecycle.can_transition` decides if a transition is legal.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import msgspec

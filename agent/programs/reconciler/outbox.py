@@ -5,12 +5,9 @@ strike towards `strikes_max`, except for waiting for a reserved rate-limit slot.
 target replaces the queued one, and inherits its position and reservation.
 """
 
-from __future__ import annotations
-
 import heapq
 import logging
 from collections import deque
-from typing import TypeAlias
 
 import msgspec
 
@@ -48,7 +45,7 @@ class Dropped(msgspec.Struct, frozen=True):
     reason: str
 
 
-Decision: TypeAlias = Dispatch | Deferred | Blocked | Dropped
+type Decision = Dispatch | Deferred | Blocked | Dropped
 
 
 class Item(msgspec.Struct):

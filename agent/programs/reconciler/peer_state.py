@@ -4,8 +4,6 @@ A peer that is unreachable for a minute is declared dead. Its health samples may
 peer. So for a peer that stores replicas, the time at which it became unreachable is kept separately.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 

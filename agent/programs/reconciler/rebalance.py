@@ -5,8 +5,6 @@ cooldown since the last move has passed. The gap and the cooldown prevent oscill
 ignored. An avoided node scores 0 as a holder, and is never a destination.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from math import isnan
 

@@ -7,11 +7,8 @@ An incremental pass gives the same result as a full pass, because the fold marks
 is due.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import TypeAlias
 
 from agent.programs.reconciler.actions import (
     Action,
@@ -91,7 +88,7 @@ class ReconcileContext:
         return chain.holders if uncounted.isdisjoint(chain.holders) else chain.holders - uncounted
 
 
-Rule: TypeAlias = Callable[[ReconcileContext], Iterable[Action]]
+type Rule = Callable[[ReconcileContext], Iterable[Action]]
 
 
 # --- 1: daemons

@@ -11,8 +11,6 @@ start. Each further line is one event, with the time and in the order in which t
   Outcomes are never simulated: those that matter are recorded events.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """Tracks which nodes store each replicated log (chain) and artifact, and each log's leader and node scores."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 

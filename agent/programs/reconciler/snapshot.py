@@ -4,10 +4,7 @@ A snapshot may be read from any thread at any time. It has loop times; ages are 
 unchanged section is the same object as in the last snapshot, and if all are unchanged, so is the snapshot.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
-from types import MappingProxyType
 
 import msgspec
 
@@ -139,10 +136,10 @@ class SnapshotBuilder:
             _daemon_views(state),
             _replica_views(state),
             _peer_views(state),
-            MappingProxyType(dict(state.avoid)),
+            frozendict(state.avoid),
             tuple(state.emitted.values()),
             tuple(state.failures),
-            MappingProxyType(state.counts.as_dict()),
+            frozendict(state.counts.as_dict()),
         )
 
     def build(self) -> Snapshot:
@@ -163,10 +160,10 @@ class SnapshotBuilder:
             _daemon_views(state, last.daemons) if "daemons" in changed else last.daemons,
             _replica_views(state, last.replicas) if "replicas" in changed else last.replicas,
             _peer_views(state, last.peers) if "peers" in changed else last.peers,
-            MappingProxyType(dict(state.avoid)) if "avoid_list" in changed else last.avoid_list,
+            frozendict(state.avoid) if "avoid_list" in changed else last.avoid_list,
             tuple(state.emitted.values()) if "recently_emitted" in changed else last.recently_emitted,
             tuple(state.failures) if "recent_failures" in changed else last.recent_failures,
-            MappingProxyType(state.counts.as_dict()) if "stats" in changed else last.stats,
+            frozendict(state.counts.as_dict()) if "stats" in changed else last.stats,
         )
         self._clear_changes()
         return self.last
@@ -226,7 +223,7 @@ def _daemon_views(
             views[key] = _daemon_view(state, key)
         else:
             views.pop(key, None)
-    return MappingProxyType(views)
+    return frozendict(views)
 
 
 def _daemon_view(state: EngineState, key: Id) -> DaemonView:
@@ -295,7 +292,7 @@ def _replica_views(
             views[key] = ReplicaView((), count, None, intent, False, None)
         else:
             views.pop(key, None)
-    return MappingProxyType(views)
+    return frozendict(views)
 
 
 def _peer_views(state: EngineState, before: Mapping[Id, PeerView] | None = None) -> Mapping[Id, PeerView]:
@@ -319,4 +316,4 @@ def _peer_views(state: EngineState, before: Mapping[Id, PeerView] | None = None)
             mirror.cordoned,
             mirror.draining,
         )
-    return MappingProxyType(views)
+    return frozendict(views)

@@ -3,10 +3,7 @@
 `until_ms` and `deadline_ms` are loop times, as in actions. Keys that end in `_in_ms` hold the remaining time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
-from typing import TYPE_CHECKING, TypeVar
 
 from agent.programs.reconciler.inputs import Id, by_id
 from agent.protocol.api.engine_snapshot import (
@@ -18,18 +15,15 @@ from agent.protocol.api.engine_snapshot import (
     ReplicaStatus,
 )
 from agent.protocol.maintenance_state import MaintenanceState
+lazy from agent.programs.reconciler.snapshot import (
+    DaemonView,
+    LocalView,
+    MaintenanceView,
+    ReplicaView,
+    Snapshot,
+)
 
-if TYPE_CHECKING:
-    from agent.programs.reconciler.snapshot import (
-        DaemonView,
-        LocalView,
-        MaintenanceView,
-        ReplicaView,
-        Snapshot,
-    )
-
-V = TypeVar("V")
-Show = Callable[[Id], Id]
+type Show = Callable[[Id], Id]
 
 
 def document(snapshot: Snapshot, now_ms: int, show: Show = lambda key: key) -> EngineSnapshot:
@@ -104,7 +98,7 @@ def _display_node(show: Show, node: Id | None) -> Id | None:
     return None if node is None else show(node)
 
 
-def _sorted_by_id(section: Mapping[Id, V]) -> Iterable[tuple[Id, V]]:
+def _sorted_by_id[V](section: Mapping[Id, V]) -> Iterable[tuple[Id, V]]:
     return sorted(section.items(), key=lambda item: by_id(item[0]))
 
 

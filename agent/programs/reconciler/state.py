@@ -4,8 +4,6 @@ Three indexes make a tick cheap: `work` has the ids that changed since the last 
 and `changed` the outdated sections of the snapshot. A full pass returns the same actions as an indexed one.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections import deque
 

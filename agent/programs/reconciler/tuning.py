@@ -1,8 +1,7 @@
 """The engine's intervals, limits and thresholds, with their defaults."""
 
-from __future__ import annotations
-
-from typing import Annotated, TypeAlias
+from typing import Annotated
+lazy import difflib
 
 import msgspec
 from msgspec import Meta
@@ -10,8 +9,8 @@ from msgspec import Meta
 from agent.programs.reconciler.inputs import Id
 from discovery.errors import LocalError
 
-Count: TypeAlias = Annotated[int, Meta(ge=0)]
-Positive: TypeAlias = Annotated[int, Meta(ge=1)]
+type Count = Annotated[int, Meta(ge=0)]
+type Positive = Annotated[int, Meta(ge=1)]
 
 
 class EngineConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -126,8 +125,6 @@ def with_overrides(overrides: dict[str, object]) -> EngineConfig:
     """Returns a config with these fields changed; raises LocalError for unknown fields and invalid values."""
     for name in overrides:
         if name not in EngineConfig.__struct_fields__:
-            import difflib
-
             nearest = difflib.get_close_matches(name, EngineConfig.__struct_fields__, 1)
             hint = f"did you mean `{nearest[0]}`?" if nearest else "remove it"
             raise LocalError(f"config has no field `{name}`; {hint}")

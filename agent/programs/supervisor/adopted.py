@@ -3,13 +3,12 @@
 `agent.host.services` implements them with systemd and the container engines.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Protocol
 
 from agent.protocol.daemon_health import Condition
 from agent.spec.spec_file import DaemonSpec
+lazy from agent.text.formatting import age
 
 TAKEN_OVER_MS = 1_000
 """Uptime above which a newly reported daemon is considered adopted rather than started by this agent."""
@@ -22,7 +21,6 @@ def adoption_reason(running_ms: int) -> str:
     """
     if running_ms < TAKEN_OVER_MS:
         return ""
-    from agent.text.formatting import age  # imported here because an idle agent needs no views
 
     return f"taken over after running for {age(running_ms)}"
 

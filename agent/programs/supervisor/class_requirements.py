@@ -1,7 +1,5 @@
 """Reads the requirements of a daemon class before its start."""
 
-from __future__ import annotations
-
 import msgspec
 
 from agent.programs.reconciler.actions import DispatchError

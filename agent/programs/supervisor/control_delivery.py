@@ -5,8 +5,6 @@ connection to re-establish after either side restarts. A program without the SDK
 The daemon never sends on this socket.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import socket

@@ -3,8 +3,6 @@
 The daemon writes straight to the file, so no line is lost while no agent runs. The last 2,048 lines (1 MiB at most)
 are kept in memory. At 10 MiB the file is rotated, and three older files are kept."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -222,7 +220,7 @@ class DaemonLog:
         count = min(self.added - added, len(self._lines))
         return list(islice(reversed(self._lines), count))[::-1]
 
-    async def follow(self, limit: int = 0) -> AsyncGenerator[LogLine, None]:
+    async def follow(self, limit: int = 0) -> AsyncGenerator[LogLine]:
         """Yields the last `limit` complete lines, and then each new line.
 
         If the reader is too slow, lines are dropped and replaced by a notice with their count."""

@@ -1,7 +1,5 @@
 """Supervises one process of a daemon, from its start or adoption until it exits."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

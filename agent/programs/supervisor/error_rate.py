@@ -3,8 +3,6 @@
 The rate is computed on demand from the newest lines only, so even a busy log costs little.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

@@ -3,8 +3,6 @@
 The system's own error is too short for that: "No such file or directory" has ten causes.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import platform
@@ -227,6 +225,6 @@ def _read_head(path: Path) -> bytes:
         if stat.S_ISREG(path.stat().st_mode):
             with path.open("rb") as f:
                 return f.read(HEAD_BYTES)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         pass
     return b""

@@ -1,7 +1,5 @@
 """Classifies the exit of a daemon's process as clean, crashed or killed, and describes the reason."""
 
-from __future__ import annotations
-
 import errno
 import os
 from typing import NamedTuple

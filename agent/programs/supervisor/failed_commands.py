@@ -1,7 +1,5 @@
 """Stores the last output lines of failed `qd run` commands for a day, in files that only the agent can read."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os
@@ -61,7 +59,7 @@ def read_saved_output(node_folder: Path, op_id: str) -> Sequence[str]:
         if not is_op_id(op_id) or time.time() - path.stat().st_mtime > RETENTION_S:
             return []
         return msgspec.json.decode(path.read_bytes(), type=list[str])
-    except (OSError, msgspec.MsgspecError):
+    except OSError, msgspec.MsgspecError:
         return []
 
 

@@ -4,8 +4,6 @@ The week starts when an agent first finds the unused folder and puts a marker fi
 because the host was off, or because the agent started before it had the spec.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 import shutil

@@ -4,8 +4,6 @@ One failure makes a daemon degraded, because it may be transient. Two in a row m
 it healthy again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Mapping
@@ -17,6 +15,7 @@ from agent.protocol.ops.endpoint import parse_endpoint
 from agent.spec.spec_file import DaemonSpec, HealthCheck
 from discovery.errors import LocalError
 from discovery.text import clean
+lazy from agent.mesh.network.probe import probe
 
 FIRST_CHECK_S = 1.0
 """Delay before the first check, unless the check's interval is shorter."""
@@ -69,8 +68,6 @@ async def check_once(check: HealthCheck, spec: DaemonSpec, env: Mapping[str, str
 
 
 async def _check_address(check: HealthCheck) -> str:
-    from agent.mesh.network.probe import probe  # late: many agents have no such daemon
-
     kind = "tcp" if check.tcp is not None else "http"
     try:
         endpoint = parse_endpoint(check.tcp or check.http or "")

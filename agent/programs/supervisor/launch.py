@@ -1,7 +1,5 @@
 """Starts daemons, and their hooks and health checks, with the spec's environment, user and directory."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import pwd

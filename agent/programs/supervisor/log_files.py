@@ -1,7 +1,5 @@
 """Runs log queries against a daemon's current and rotated log files."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from bisect import bisect_left
@@ -11,7 +9,7 @@ from contextlib import ExitStack
 from io import BytesIO
 from itertools import dropwhile, islice, takewhile
 from pathlib import Path
-from typing import IO, TypeVar
+from typing import IO
 
 from agent.host.log_query import LogQuery
 from agent.programs.supervisor import safe_files
@@ -22,12 +20,11 @@ from agent.programs.supervisor.log_timestamps import LogTimestamps, timestamps_p
 from agent.system.files.disk_threads import run_on_disk
 
 READ_BYTES = 64 * 1024
-T = TypeVar("T")
 LINES_PER_BATCH = 500
 """Number of lines that the disk thread reads before passing them to the event loop."""
 
 
-async def read_log(log: DaemonLog, query: LogQuery) -> AsyncGenerator[LogLine, None]:
+async def read_log(log: DaemonLog, query: LogQuery) -> AsyncGenerator[LogLine]:
     """Yields the lines that match the query, oldest first, and then new lines if `query.follow` is set.
 
     The files are read only if the lines in memory aren't enough.
@@ -70,7 +67,7 @@ async def read_log(log: DaemonLog, query: LogQuery) -> AsyncGenerator[LogLine, N
             await new_lines.aclose()
 
 
-def _subscribe(log: DaemonLog) -> tuple[asyncio.Future[LogLine], AsyncGenerator[LogLine, None]]:
+def _subscribe(log: DaemonLog) -> tuple[asyncio.Future[LogLine], AsyncGenerator[LogLine]]:
     """Starts following a log. Returns (task that waits for the first new line, generator of the later lines).
 
     The task is needed because the generator subscribes only when its first line is requested.
@@ -112,7 +109,7 @@ def read_files(path: Path, end: int, query: LogQuery, more: Sequence[LogLine] = 
             yield from (_decode_row(row, query) for row in _apply_limit(rows, query))
 
 
-def _apply_limit(items: Iterator[T], query: LogQuery) -> Iterable[T]:
+def _apply_limit[T](items: Iterator[T], query: LogQuery) -> Iterable[T]:
     """Returns the last `query.limit` items, or the first if `query.oldest` is set."""
     if query.oldest or query.limit is None:
         return islice(items, query.limit)
@@ -183,7 +180,7 @@ class _LogFile:
         return self._times[index] if index < len(self._ends) else None
 
 
-Row = tuple[_LogFile, int, bytes]
+type Row = tuple[_LogFile, int, bytes]
 """An undecoded line, as (file, offset of the line's end, raw bytes)."""
 
 

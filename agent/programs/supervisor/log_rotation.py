@@ -8,8 +8,6 @@ takes no space. No byte is lost.
 - Others, such as NFS before 4.2, can only empty the whole file. Bytes written between the copy and that moment, some
 microseconds, are lost."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import errno

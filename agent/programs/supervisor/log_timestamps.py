@@ -3,8 +3,6 @@
 They are saved in a file beside the log, so that lines keep their time when the agent is updated or killed.
 """
 
-from __future__ import annotations
-
 import contextlib
 from bisect import bisect_left
 from collections import deque
@@ -15,9 +13,9 @@ import msgspec
 MARKS_MAX = 2048
 
 
-FileId = tuple[int, int]
+type FileId = tuple[int, int]
 """Device and inode of a file."""
-Mark = tuple[int, int | None]
+type Mark = tuple[int, int | None]
 """A pair (end offset, Unix time in ms): the bytes since the previous mark were read at that time.
 
 The time is None for bytes that were written while no agent ran.

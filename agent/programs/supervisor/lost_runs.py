@@ -1,7 +1,5 @@
 """Finds the processes of daemons whose run file is damaged or missing, by their environment and their output."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Collection

@@ -5,8 +5,6 @@ still reach it. The kernel supplies the sender's uid, and only root, the agent's
 accepted. A daemon that sends too much blocks until the agent reads again.
 """
 
-from __future__ import annotations
-
 import array
 import asyncio
 import contextlib
@@ -211,7 +209,7 @@ class NotifySocket:
         flags = socket.MSG_DONTWAIT | socket.MSG_CMSG_CLOEXEC
         try:
             data, ancillary, received_flags, _ = self._sock.recvmsg(DATAGRAM_MAX_BYTES, ancillary_size, flags)
-        except (BlockingIOError, InterruptedError):
+        except BlockingIOError, InterruptedError:
             return False
         except OSError:
             self.invalid += 1

@@ -1,7 +1,5 @@
 """Kills daemons that outlived their agent. Used when a Quarterdeck home or a demo fleet is removed."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import time

@@ -1,7 +1,5 @@
 """The health of one daemon: the worse of its own report and the result of its health check."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -8,8 +8,6 @@ agent waits for it.
 Nothing here is flushed to the disk. A power failure may damage a file, but it also ends the process. Where a
 file is damaged or missing and the process runs, `lost_runs` finds it."""
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import hashlib
@@ -89,7 +87,7 @@ def read_run(path: Path) -> RunFile | None:
     try:
         with os.fdopen(safe_files.open_file(path, os.O_RDONLY), "rb") as file:
             run = msgspec.json.decode(file.read(), type=RunFile)
-    except (OSError, msgspec.MsgspecError):
+    except OSError, msgspec.MsgspecError:
         return None
     run.spec = msgspec.structs.replace(run.spec, secrets=run.secret_names)
     return run if run.version == 1 and run.daemon == path.parent.name else None

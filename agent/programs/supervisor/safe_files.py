@@ -4,8 +4,6 @@ An admin may have given the folder to the daemon's user. That user could put a s
 another file there, and so make an agent that runs as root write to it. Therefore a file is opened relative to its
 folder (`dir_fd`), and only if it is a regular file with a single name."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

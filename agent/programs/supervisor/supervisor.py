@@ -4,8 +4,6 @@ The engine decides when to start and stop a daemon, and how long to wait after a
 out. Its events are `starting`, `started`, `health`, `saturation`, `crashed`, `killed` and `exited_cleanly`, in the
 order in which they happen. One timer polls the logs of all daemons; everything else is driven by the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math
@@ -14,7 +12,6 @@ import time
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import msgspec
 from msgspec.structs import replace
@@ -36,10 +33,10 @@ from agent.system.files.full_disk import FullDisk
 from agent.system.processes.process_id import boot_id, kill_run, leader_among, processes_of_run, stat_of
 from discovery.error_log import log_and_ignore
 from discovery.topic import Topic
-
-if TYPE_CHECKING:  # loaded when it is first needed
-    from agent.programs.supervisor.daemon_log import DaemonLog
-    from agent.programs.supervisor.daemon_process import DaemonProcess
+lazy from agent.programs.supervisor.class_requirements import read_requirements
+lazy from agent.programs.supervisor.daemon_log import DaemonLog
+lazy from agent.programs.supervisor.daemon_process import DaemonProcess
+lazy from agent.programs.supervisor.exec_errors import resource_error
 
 logger = logging.getLogger(__name__)
 
@@ -156,8 +153,6 @@ class Supervisor:
 
         ended = []
         for run in (*runs, *lost):
-            from agent.programs.supervisor.daemon_process import DaemonProcess
-
             if not may_run_commands:
                 run.spec = replace(run.spec, health=None, control=ControlHooks())
             self._starting[run.daemon] = run.spec
@@ -234,8 +229,6 @@ class Supervisor:
                 raise DispatchError(f"daemon {name}: neither `command` nor `entry_point`; set one of them")
             await self._launch(spec)
         except OSError as error:
-            from agent.programs.supervisor.exec_errors import resource_error
-
             reason = resource_error(error)
             self._context.on_event(DaemonLifecycle(name, "crashed", reason=f"not started: {reason}"))
             raise DispatchError(f"daemon {name}: {reason}") from error
@@ -259,7 +252,6 @@ class Supervisor:
         """
         if not spec.entry_point or spec.resources is not None:
             return True
-        from agent.programs.supervisor.class_requirements import read_requirements
 
         folder = self._context.daemon_folder(name)
         await write_in_order(folder.mkdir, parents=True, exist_ok=True, mode=0o700)
@@ -269,8 +261,6 @@ class Supervisor:
     async def _launch(self, spec: DaemonSpec) -> None:
         self._launching[spec.name] = asyncio.Event()
         try:
-            from agent.programs.supervisor.daemon_process import DaemonProcess
-
             self._processes[spec.name] = await DaemonProcess.start(
                 self._context, spec, self._open_log(spec.name)
             )
@@ -543,8 +533,6 @@ class Supervisor:
 
     def _open_log(self, name: str) -> DaemonLog:
         if name not in self._logs:
-            from agent.programs.supervisor.daemon_log import DaemonLog  # late: many hosts have no daemons
-
             path = self._context.daemon_folder(name) / "log"
             self._logs[name] = DaemonLog(path, on_follow=self._poll_soon)
         return self._logs[name]

@@ -1,7 +1,5 @@
 """Settings and callbacks that a supervisor shares with each of its daemon processes."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Awaitable, Callable, Coroutine
@@ -17,6 +15,8 @@ from agent.spec.spec_file import DaemonSpec
 from agent.system.files.full_disk import FullDisk
 from agent.system.install.version_folder import installed_python
 from agent.system.processes.process_id import RUN_MARK
+lazy from agent.programs.supervisor.launch import environment, readiness_of, user_of
+lazy from agent.programs.supervisor.notify_socket import socket_name
 
 
 class SupervisorContext(msgspec.Struct):
@@ -55,9 +55,6 @@ class SupervisorContext(msgspec.Struct):
 
     def environment(self, run: RunFile) -> dict[str, str]:
         """Returns all environment variables of a daemon's process."""
-        from agent.programs.supervisor.launch import environment, readiness_of, user_of
-        from agent.programs.supervisor.notify_socket import socket_name
-
         variables = {
             RUN_MARK: run.id,
             "QD_PYTHON": installed_python(),

@@ -1,7 +1,5 @@
 """A daemon's watchdog timer, modelled on systemd's `WatchdogSec=`."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

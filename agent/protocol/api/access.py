@@ -9,9 +9,9 @@ from discovery.rpc import Empty, Method
 
 RECORDS_PER_CALL = 200
 
-RecordId = Annotated[bytes, Meta(min_length=16, max_length=16)]
-WireRecord = tuple[bytes, str, int, int]
-WireRecords = Annotated[list[WireRecord], Meta(max_length=RECORDS_PER_CALL)]
+type RecordId = Annotated[bytes, Meta(min_length=16, max_length=16)]
+type WireRecord = tuple[bytes, str, int, int]
+type WireRecords = Annotated[list[WireRecord], Meta(max_length=RECORDS_PER_CALL)]
 """The fields of each `AccessRecord`, in the order of the sender's log."""
 
 

@@ -8,7 +8,7 @@ from msgspec import Meta
 from agent.protocol.api.access import WireRecord, WireRecords
 from discovery.rpc import Empty, Method
 
-Pub = Annotated[bytes, Meta(min_length=32, max_length=32)]
+type Pub = Annotated[bytes, Meta(min_length=32, max_length=32)]
 """An ed25519 public key."""
 ADDRS_MAX = 4
 """Maximum number of the inviter's addresses in a token."""

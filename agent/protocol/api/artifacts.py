@@ -5,7 +5,7 @@ from typing import NamedTuple, NotRequired, TypedDict
 from agent.protocol.api.operations import SignedMessage
 from discovery.rpc import Empty, Method, StreamMethod
 
-NodeNames = list[str]
+type NodeNames = list[str]
 """An alias for use in `Artifact`, whose field `list` shadows the builtin."""
 
 

@@ -74,7 +74,7 @@ class OwnRefusalsResponse(TypedDict):
 OWN_REFUSALS = Method("own_refusals", OwnRefusalsRequest, OwnRefusalsResponse)
 """Returns the newest ops that the called node refused, or accepted without the admin chain."""
 
-StoredChainRow = tuple[str, int | None, int, int]
+type StoredChainRow = tuple[str, int | None, int, int]
 """Name, bytes, records and missing records of a chain that a node stores."""
 
 

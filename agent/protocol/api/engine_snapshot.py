@@ -6,7 +6,7 @@ clock. Keys that end in `_in_ms` have the remaining time.
 
 from typing import NotRequired, Required, TypedDict
 
-Key = int | str
+type Key = int | str
 """The name or id of a node, daemon or chain."""
 
 

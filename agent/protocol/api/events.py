@@ -6,7 +6,7 @@ from agent.protocol.unanswered import UnansweredFields
 from agent.system.runtime.event import Event as Event
 from discovery.rpc import Method, StreamMethod
 
-EventCursor = tuple[int, int]
+type EventCursor = tuple[int, int]
 """How far the events of a node have been read: the agent's start time, and its number of events."""
 
 

@@ -13,7 +13,7 @@ class GossipMessage(TypedDict):
     """Encoded by `discovery.wire`."""
 
 
-NoteName = Literal["access", "ring", "chains", "data", "hosts", "meshes", "clock"]
+type NoteName = Literal["access", "ring", "chains", "data", "hosts", "meshes", "clock"]
 
 
 class PushPullRequest(GossipMessage, total=False):

@@ -9,7 +9,7 @@ from discovery.rpc import Empty, Method
 SEEDS_MAX = 16
 """Maximum number of addresses in a request, an invitation or a seeds file."""
 
-Addrs = Annotated[list[tuple[str, Annotated[int, Meta(ge=1, le=65535)]]], Meta(max_length=SEEDS_MAX)]
+type Addrs = Annotated[list[tuple[str, Annotated[int, Meta(ge=1, le=65535)]]], Meta(max_length=SEEDS_MAX)]
 
 
 class GreetRequest(TypedDict, total=False):

@@ -69,7 +69,7 @@ class ServiceHistoryQuery(msgspec.Struct, frozen=True):
     now_ms: int
 
 
-_Share = Annotated[float, msgspec.Meta(ge=0, le=1)]
+type _Share = Annotated[float, msgspec.Meta(ge=0, le=1)]
 
 
 class ServiceHour(msgspec.Struct, frozen=True, array_like=True):

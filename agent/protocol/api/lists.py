@@ -7,8 +7,8 @@ import msgspec
 from agent.protocol.unanswered import UnansweredFields
 
 ROWS_PER_NODE = 2000
-Count = Annotated[int, msgspec.Meta(ge=0, lt=2**53)]
-Row = dict[str, object]
+type Count = Annotated[int, msgspec.Meta(ge=0, lt=2**53)]
+type Row = dict[str, object]
 """A row in its wire form, for forwarding and `--json`. It keeps the keys that only a later version knows."""
 
 

@@ -5,7 +5,7 @@ from typing import NotRequired, TypedDict
 from agent.text.masking import Masked
 from discovery.rpc import Method, StreamMethod
 
-Position = int | str
+type Position = int | str
 """The position of a line in its log: its number, starting at 0.
 
 The systemd journal and log files have no line numbers, so positions there are `CURSOR#K`, for line K from CURSOR.

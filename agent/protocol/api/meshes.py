@@ -4,7 +4,7 @@ from typing import NotRequired, TypedDict
 
 from discovery.rpc import Empty, Method
 
-StateCounts = dict[str, int]
+type StateCounts = dict[str, int]
 """Number of nodes by the name of their state, and their `total`."""
 
 

@@ -16,7 +16,7 @@ from agent.protocol.api.lists import Row
 from agent.system.runtime.event import Event
 from discovery.rpc import Method
 
-ListRows = list[dict[str, object]]
+type ListRows = list[dict[str, object]]
 """Rows of a list in wire form. Decode them as the list's struct to read their fields."""
 
 

@@ -4,7 +4,7 @@ from typing import Literal, NotRequired, TypedDict
 
 from discovery.rpc import Empty, Method, TunnelMethod
 
-Way = Literal["dialled", "held", "forwarded"]
+type Way = Literal["dialled", "held", "forwarded"]
 """How a relay reached the target: by a new connection, over a link that the target holds open, or through a gateway."""
 
 

@@ -4,8 +4,6 @@ A list's RPC methods, rights, `--json` output and reference, table, console view
 source all derive from its `ListSpec`. CONTRIBUTING.md shows how to add a list.
 """
 
-from __future__ import annotations
-
 from agent.protocol.lists.alerts import ALERTS
 from agent.protocol.lists.chains import CHAINS
 from agent.protocol.lists.changes import CHANGES

@@ -1,7 +1,5 @@
 """The list of alerts."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

@@ -1,7 +1,5 @@
 """The list of the chains and stored files of a mesh."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Annotated, TypedDict
 

@@ -1,7 +1,5 @@
 """Declares the list `checks`: its row types, and the problems that alerts derive from a row."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 from math import inf
@@ -536,7 +534,7 @@ def ports_of(check: ListedCheck) -> tuple[str, ...]:
     origin = "/".join(check.target.partition("?")[0].split("/")[:3])  # the rest may be masked
     try:
         return tuple(port_key(host, parse_check_url(origin).port) for host in hosts)
-    except (QuarterdeckError, ValueError):
+    except QuarterdeckError, ValueError:
         return ()
 
 

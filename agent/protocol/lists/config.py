@@ -1,7 +1,5 @@
 """The effective settings of each node. The list is not in `LISTS`, because only `qd config` reads it."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 from agent.protocol.lists.list_spec import Doc, Listed, ListSpec, Mesh, Node, NodeId

@@ -1,7 +1,5 @@
 """The list of a mesh's contacts, without their URLs, and the warning that alerts may not be delivered."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Annotated, Final, Literal
 

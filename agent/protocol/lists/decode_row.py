@@ -1,18 +1,15 @@
 """Decodes a row from another host leniently: one invalid field must not hide the others. Pure."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Iterator, Mapping
 from functools import cache
-from typing import TypeVar, get_args
+from typing import get_args
 
 import msgspec
 
 from discovery.text import clean
 
-S = TypeVar("S", bound=msgspec.Struct)
 _EMPTY_VALUES: tuple[object, ...] = ("", [], None, 0, False, {})
 _fields = cache(msgspec.structs.fields)
 # Searching bytes for an integer is faster than for a one-byte string.
@@ -20,7 +17,7 @@ _BACKSLASH = 0x5C
 _DEL = 0x7F
 
 
-def decode_row(row_type: type[S], row: Mapping[str, object]) -> S:
+def decode_row[S: msgspec.Struct](row_type: type[S], row: Mapping[str, object]) -> S:
     """Returns a row as a struct. A missing or invalid field has its default, or is empty if it has no default."""
     with contextlib.suppress(msgspec.ValidationError):
         return msgspec.convert(row, row_type)
@@ -61,7 +58,7 @@ def _nested_struct(declared: object) -> type[msgspec.Struct] | None:
     return next(filter(None, map(_nested_struct, get_args(declared))), None)
 
 
-def decode_verbatim(row_type: type[S], row: Mapping[str, object]) -> S | None:
+def decode_verbatim[S: msgspec.Struct](row_type: type[S], row: Mapping[str, object]) -> S | None:
     """Decodes a row that needs no cleaning or repair. Returns None unless the row is valid and all printable ASCII.
 
     This is a fast path that avoids `sanitize`.

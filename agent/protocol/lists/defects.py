@@ -3,8 +3,6 @@
 On the affected host, `qd doctor` shows each with the label WRONG.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """The lists `disks` (the file systems of hosts) and `du` (the largest entries of a folder)."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterator
 from typing import Annotated

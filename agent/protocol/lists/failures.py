@@ -1,7 +1,5 @@
 """The list of recent failures of nodes, and of services that are failed now."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from math import inf
 from typing import Annotated

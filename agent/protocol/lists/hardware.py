@@ -1,7 +1,5 @@
 """The list of drives, RAID arrays, pools and sensors of hosts."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Annotated
 

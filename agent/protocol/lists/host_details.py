@@ -1,7 +1,5 @@
 """The lists that a host reads only when a client asks: its ports, timers and logins, and one service's description."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from agent.protocol.lists.list_spec import Doc, Listed, ListSpec, Mesh, Node, NodeId

@@ -1,7 +1,5 @@
 """The list of running containers, with the state of their images."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal, get_args
 
 from agent.protocol.lists.list_spec import Doc, Listed, ListSpec, Mesh, Node, NodeId

@@ -5,7 +5,7 @@
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from functools import cached_property
-from typing import TYPE_CHECKING, Annotated, ClassVar, Generic, Literal, NamedTuple, Self, TypeVar, get_args
+from typing import Annotated, Any, ClassVar, Literal, NamedTuple, Self, get_args
 
 import msgspec
 
@@ -18,7 +18,7 @@ from discovery.rpc import Method, StreamMethod
 
 NAME_FIELDS = ("name", "subject", "comment", "id", "mount")
 """The fields that can provide a row's name, in order of preference."""
-FieldKind = Literal["text", "word", "number", "share", "size", "duration", "time", "flag", "nested"]
+type FieldKind = Literal["text", "word", "number", "share", "size", "duration", "time", "flag", "nested"]
 
 
 class Doc(NamedTuple):
@@ -64,7 +64,7 @@ class Listed(_Received, msgspec.Struct, frozen=True, kw_only=True):
     """True if `decode` must leave text unchanged, such as a program's output. Clean that text before printing it."""
 
     @classmethod
-    def decode(cls, row: "AnyRow", *, clean_text: bool = True) -> Self:
+    def decode(cls, row: AnyRow, *, clean_text: bool = True) -> Self:
         """Decodes a row into this struct, with text that is safe to print. A missing or invalid field gets its default.
 
         A row that this method has already decoded is returned unchanged. Pass `clean_text=False` if the text is stored,
@@ -104,17 +104,8 @@ class Listed(_Received, msgspec.Struct, frozen=True, kw_only=True):
         return {}
 
 
-AnyRow = Listed | Mapping[str, object]
+type AnyRow = Listed | Mapping[str, object]
 """A decoded row, or one in its wire form, as in a host's page or an agent's own listing."""
-T = TypeVar("T", bound=AnyRow)
-
-if TYPE_CHECKING:
-    import typing_extensions
-
-    # With the default, a plain `ListSpec` means any list. Python 3.11 has no defaults at run time.
-    R = typing_extensions.TypeVar("R", bound=Listed, covariant=True, default=Listed)
-else:
-    R = TypeVar("R", bound=Listed, covariant=True)
 
 
 class ListField(NamedTuple):
@@ -150,7 +141,7 @@ class ListField(NamedTuple):
 
 
 @dataclass(frozen=True)
-class ListSpec(Generic[R]):
+class ListSpec[R: Listed = Any]:
     """Declares a list that agents serve, such as `disks`. Its RPC method, console view and command are all called `name`."""
 
     name: str
@@ -236,7 +227,8 @@ class ListSpec(Generic[R]):
     def parse_one(self, row: Mapping[str, object]) -> R | None:
         """Returns a row as a struct; None if a field has the wrong type, or one without a default is missing."""
         try:
-            return msgspec.convert(row, self.row)
+            parsed: R = msgspec.convert(row, self.row)
+            return parsed
         except msgspec.ValidationError:
             # `complete` gives null to the fields that a row omits. They get their defaults.
             non_null = {key: value for key, value in row.items() if value is not None}
@@ -291,7 +283,7 @@ class ListSpec(Generic[R]):
                 rows = [row | {key: _with_nulls(row.get(key), field.for_admins)} for row in rows]
         return rows
 
-    def unique(self, rows: Iterable[T]) -> list[T]:
+    def unique[T: AnyRow](self, rows: Iterable[T]) -> list[T]:
         """Returns the rows without duplicates. Of rows with the same values in the `identity` fields, the first is kept."""
         by_id: dict[object, T] = {}
         for index, row in enumerate(rows):

@@ -1,17 +1,15 @@
 """The result of a list request: its rows, and the nodes and data sources that are missing from them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, TypeVar, cast
+from typing import Any, Final, NamedTuple, cast
 
 import msgspec
 
 from agent.protocol.api.lists import ROWS_PER_NODE as ROWS_PER_NODE
 from agent.protocol.api.lists import Count, ListExtras, ListResponse, OwnExtras
 from agent.protocol.api.lists import Query as Query
-from agent.protocol.lists.list_spec import Listed, ListSpec, R, Row
+from agent.protocol.lists.list_spec import Listed, ListSpec, Row
 from agent.protocol.unanswered import Unanswered
 from discovery.wording import some_names, span_text
 
@@ -34,15 +32,6 @@ UNREAD: Final = "unread"
 PENDING: Final = "pending_meshes"
 """Response key of the meshes that haven't responded yet, in a partial listing of several meshes."""
 _COMMON_KEYS = ("rows", "notes", UNREAD, "answered_by", "silent", "old_builds", "refused")
-T = TypeVar("T", bound=msgspec.Struct | Mapping[str, object], covariant=True)
-if TYPE_CHECKING:
-    import typing_extensions
-
-    # With the default, a plain `Listing` has rows in their wire form. Python 3.11 has no defaults at run time.
-    Item = typing_extensions.TypeVar("Item", default=Row)
-else:
-    Item = TypeVar("Item")
-Other = TypeVar("Other")
 
 
 class Note(msgspec.Struct, frozen=True):
@@ -87,7 +76,7 @@ class UnreadSource(msgspec.Struct, frozen=True):
         return self.reason + (f"; last read {span_text(self.age_ms)} ago" if self.age_ms else "")
 
 
-class Report(NamedTuple, Generic[T]):
+class Report[T: msgspec.Struct | Mapping[str, object]](NamedTuple):
     """The rows that one node contributes to a list, most important first, with notes about missing data.
 
     The rows may omit the fields that identify the node.
@@ -110,7 +99,7 @@ class Report(NamedTuple, Generic[T]):
 
 
 @dataclass
-class Listing(Generic[Item]):
+class Listing[Item = Row]:
     """The rows of a list from one or more nodes, with the nodes and data sources that are missing from them.
 
     Agents merge and forward the rows in their wire form. `Client.fetch` returns them decoded.
@@ -132,16 +121,16 @@ class Listing(Generic[Item]):
         """Returns a listing of `rows`, converted to the plain dicts that are sent over the network."""
         return Listing([row.data for row in rows])
 
-    def with_rows(self, rows: list[Other]) -> Listing[Other]:
+    def with_rows[Other](self, rows: list[Other]) -> Listing[Other]:
         """Returns a shallow copy with other rows."""
         return Listing(
             rows, self.missing, self.notes, self.answered_by, self.more, self.unread, self.more_by_mesh
         )
 
-    def decoded(self: Listing, spec: ListSpec[R]) -> Listing[R]:
+    def decoded[R: Listed](self: Listing, spec: ListSpec[R]) -> Listing[R]:
         return self.with_rows(spec.decode(self.rows))
 
-    def wire_form(self: Listing[R]) -> Listing:
+    def wire_form[R: Listed](self: Listing[R]) -> Listing:
         """Returns a shallow copy in which each decoded row is replaced by the raw dict that was received."""
         return self.with_rows([row.data for row in self.rows])
 

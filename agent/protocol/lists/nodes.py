@@ -5,8 +5,6 @@ preserves their key order and the keys of newer versions. Code that needs a row'
 `ListedNode.decode`.
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

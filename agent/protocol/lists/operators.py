@@ -1,17 +1,13 @@
 """The list of the operator keys that are authorized in a mesh."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Annotated, TypedDict
+from typing import Annotated, TypedDict
 
 import msgspec
 
 from agent.protocol.lists.list_spec import Doc, Listed, ListSpec, Mesh, NodeId, Row
 from agent.protocol.ops.message import ROLES
-
-if TYPE_CHECKING:
-    from agent.protocol.ops.operator_lines import Line
+lazy from agent.protocol.ops.operator_lines import Line, parse_operators
 
 MESH = "mesh"
 OWN = "own"
@@ -63,8 +59,6 @@ class ListedOperator(Listed, frozen=True, kw_only=True):
 
     @staticmethod
     def derived(row: Row) -> Row:
-        from agent.protocol.ops.operator_lines import parse_operators  # late: loads cryptography
-
         line = row.get("line")
         keys = parse_operators(line)[0] if isinstance(line, str) else []
         if not keys:
@@ -78,8 +72,6 @@ class ListedOperator(Listed, frozen=True, kw_only=True):
 
 def roster_lines(keys: Iterable[ListedOperator]) -> list[Line]:
     """Parses the authorization line of each mesh-wide operator key. Keys that belong to one node are skipped."""
-    from agent.protocol.ops.operator_lines import parse_operators  # late: loads cryptography
-
     return parse_operators("\n".join(key.line for key in keys if key.line and key.node is None))[0]
 
 

@@ -1,7 +1,5 @@
 """The list of the upgrades that are pending on hosts."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Annotated
 

@@ -182,7 +182,7 @@ class Problem(NamedTuple):
             return ["failing", *self.worse]
         return list(self.worse)
 
-    def completed(self) -> "Problem":
+    def completed(self) -> Problem:
         """Returns the problem with defaults filled in, and with texts sanitised and truncated to fit an alert record."""
         subject = clean(self.subject)
         node = clean(self.node)

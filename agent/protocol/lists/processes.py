@@ -1,7 +1,5 @@
 """The list of the busiest processes on hosts."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from agent.protocol.lists.list_spec import Doc, Listed, ListSpec, Mesh, Node, NodeId

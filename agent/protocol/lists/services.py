@@ -1,12 +1,10 @@
 """The list of daemons, systemd units, containers and guests on hosts."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Annotated, Any
 
 from agent.protocol.lists.daemons import DAEMONS, HEALTHS, HOST_KINDS, AnyService, service_problems
-from agent.protocol.lists.list_spec import Ago, AnyRow, Doc, Listed, ListSpec, Mesh, Node, NodeId, Row, T
+from agent.protocol.lists.list_spec import Ago, AnyRow, Doc, Listed, ListSpec, Mesh, Node, NodeId, Row
 from agent.protocol.lists.listing import UNPLACED, Listing, Note
 from agent.protocol.lists.problem import Watch
 from agent.protocol.unanswered import Unanswered
@@ -124,7 +122,7 @@ SERVICES = ListSpec(
 )
 
 
-def with_services(daemons: Listing[T], services: Iterable[AnyRow]) -> Listing:
+def with_services[T: AnyRow](daemons: Listing[T], services: Iterable[AnyRow]) -> Listing:
     """Merges the hosts' `services` rows into a listing of daemons (the programs that the spec runs).
 
     Each daemon's row gets its resource usage. It also gets the flag `failing` if its service is failing, and `nowhere` if

@@ -1,7 +1,5 @@
 """The list of the specs that were applied to a mesh."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from agent.protocol.lists.list_spec import Doc, Listed, ListSpec, Mesh

@@ -3,8 +3,6 @@
 It isn't in `LISTS`, because reading it opens connections, so views, alerts and incident files must not poll it.
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from agent.protocol.lists.list_spec import Doc, Listed, ListSpec, Mesh, Node, NodeId

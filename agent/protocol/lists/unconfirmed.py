@@ -1,7 +1,5 @@
 """The list of changes that hosts undo unless an operator confirms them."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from agent.protocol.lists.list_spec import Doc, Listed, ListSpec, Mesh, NodeId

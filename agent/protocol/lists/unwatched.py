@@ -1,7 +1,5 @@
 """The list of monitoring gaps: data sources, checks and contacts that currently can't raise or deliver alerts."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from math import inf

@@ -1,7 +1,5 @@
 """Arguments of the ops that decide which nodes are members. `agent.chain.admin.access_set` applies them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Annotated
 
@@ -18,11 +16,11 @@ REVOKED_MAX = 256
 REMOVED_MAX = 200
 KNOWN_MAX = 500
 
-NodeId = Annotated[str, Meta(pattern=r"^[0-9a-f]{16}\Z")]
-NodeName = Annotated[str, Meta(pattern=r"^[a-z0-9][a-z0-9._-]{0,127}\Z")]
-OpId = Annotated[str, Meta(pattern=r"^[0-7][0-9A-HJKMNP-TV-Z]{25}\Z")]
-Fingerprint = Annotated[str, Meta(pattern=r"^SHA256:[A-Za-z0-9+/]{43}\Z")]
-Pub = Annotated[bytes, Meta(min_length=32, max_length=32)]
+type NodeId = Annotated[str, Meta(pattern=r"^[0-9a-f]{16}\Z")]
+type NodeName = Annotated[str, Meta(pattern=r"^[a-z0-9][a-z0-9._-]{0,127}\Z")]
+type OpId = Annotated[str, Meta(pattern=r"^[0-7][0-9A-HJKMNP-TV-Z]{25}\Z")]
+type Fingerprint = Annotated[str, Meta(pattern=r"^SHA256:[A-Za-z0-9+/]{43}\Z")]
+type Pub = Annotated[bytes, Meta(min_length=32, max_length=32)]
 """An ed25519 public key."""
 
 

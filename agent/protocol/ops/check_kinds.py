@@ -4,8 +4,6 @@ URL parsing, spec validation, the `kind` column and the choice of the probe all 
 CONTRIBUTING.md shows how to add a kind.
 """
 
-from __future__ import annotations
-
 from typing import Literal
 
 import msgspec

@@ -1,13 +1,12 @@
 """Parses the target of a probe, `HOST:PORT` or a URL, for `qd reach`, checks and daemon health checks. Pure."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from collections.abc import Container, Iterable
 from urllib.parse import SplitResult, quote, urljoin, urlsplit
 
 import msgspec
+lazy import idna
 
 from agent.protocol.ops.check_kinds import CHECK_KINDS, CheckKind
 from discovery.errors import LocalError
@@ -98,7 +97,7 @@ def redirect_target(source: Endpoint, location: bytes) -> Endpoint | None:
     try:
         url = urljoin(f"{source.scheme}://{host}:{source.port}{source.path}", text)
         return _parse(url, ("http", "https"), "", 4 * TEXT_MAX)
-    except (ValueError, LocalError):
+    except ValueError, LocalError:
         return None
 
 
@@ -235,8 +234,6 @@ def _ascii_host(host: str, syntax_hint: str) -> str:
             return address + separator + interface
     encoded = host
     if not host.isascii():
-        import idna  # late: its tables are large
-
         try:
             encoded = idna.encode(host, uts46=True).decode()
         except UnicodeError:

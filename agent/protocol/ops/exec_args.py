@@ -1,7 +1,5 @@
 """Arguments of the ops `run`, `copy`, `compare` and `confirm`, which a node executes while the caller waits. Pure."""
 
-from __future__ import annotations
-
 import shlex
 from typing import Annotated, Literal
 
@@ -16,11 +14,11 @@ SHOWN_CHARS = 1000
 MANIFEST_MAX_BYTES = 2**24
 SIZE_MAX_BYTES = 2**44
 """Maximum size of a file or an artifact: 16 TiB."""
-Argument = Annotated[str, Meta(max_length=16_384, pattern=r"^[^\x00\ud800-\udfff]*\Z")]
-Command = Annotated[list[Argument], Meta(max_length=4096)]
-Digest = Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")]
+type Argument = Annotated[str, Meta(max_length=16_384, pattern=r"^[^\x00\ud800-\udfff]*\Z")]
+type Command = Annotated[list[Argument], Meta(max_length=4096)]
+type Digest = Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")]
 CONFIRM_MIN_MS = 5_000
-ConfirmId = Annotated[str, Meta(pattern=r"^[0-9a-z]{4,32}\Z")]
+type ConfirmId = Annotated[str, Meta(pattern=r"^[0-9a-z]{4,32}\Z")]
 
 
 class Confirm(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -46,7 +44,7 @@ class AccessAddress(msgspec.Struct, frozen=True, array_like=True):
 
 
 WAYS_MAX = 32
-AccessAddresses = Annotated[tuple[AccessAddress, ...], Meta(max_length=WAYS_MAX)]
+type AccessAddresses = Annotated[tuple[AccessAddress, ...], Meta(max_length=WAYS_MAX)]
 """The addresses that the operator's machine could connect to before a provisional change."""
 
 

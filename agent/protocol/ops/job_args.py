@@ -4,8 +4,6 @@ A rolling job runs a command, upgrade or reboot on many hosts, one batch after a
 signature covers the hosts, the command and the deadline, so that no node can reuse it for anything else.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Iterable, Sequence
@@ -20,18 +18,18 @@ from discovery.time_units import HOUR_MS
 
 HOSTS_MAX = 500
 """Maximum number of hosts in a job. Their ids and those of the other nodes must fit into one signed message."""
-HostId = Annotated[str, Meta(pattern=r"^[0-9a-f]{16}\Z")]
-JobId = Annotated[str, Meta(pattern=r"^[0-7][0-9A-HJKMNP-TV-Z]{25}\Z")]
+type HostId = Annotated[str, Meta(pattern=r"^[0-9a-f]{16}\Z")]
+type JobId = Annotated[str, Meta(pattern=r"^[0-7][0-9A-HJKMNP-TV-Z]{25}\Z")]
 SHORT_CHARS = 128
-ShortText = Annotated[str, Meta(max_length=SHORT_CHARS)]
-Reboot = Literal["never", "needed", "always"]
+type ShortText = Annotated[str, Meta(max_length=SHORT_CHARS)]
+type Reboot = Literal["never", "needed", "always"]
 SETTLE_MS = 20_000
 """Default time for which a started service must keep running before the job continues."""
 SETTLE_MAX_MS = HOUR_MS
 REBOOT_MS = 600_000
 """Shortest time that a host may be offline while it runs a job."""
 ALL_SERVICES = "*"
-ServicePatterns = Annotated[list[ShortText], Meta(max_length=200)]
+type ServicePatterns = Annotated[list[ShortText], Meta(max_length=200)]
 
 
 class PatchArgs(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -1,7 +1,5 @@
 """Splits the hosts of a rolling job, such as a fleet reboot, into batches that run in sequence. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 TAG = "tag."

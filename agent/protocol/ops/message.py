@@ -5,12 +5,10 @@ use verbs (`kill`, `drain`, …). The signed bytes contain a wire op (`shutdown`
 Pure: time and random bytes are arguments.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
 import msgspec
 from msgspec import Meta
@@ -54,8 +52,6 @@ from agent.protocol.ops.secret_args import AddContact, SecretRef, SetSecret
 from agent.protocol.restrictions import RESTRICTIONS
 from discovery.errors import LocalError, Refused
 from discovery.text import clean
-
-A = TypeVar("A")
 
 NAMESPACE = "quarterdeck-op"
 VERSION = 1
@@ -288,7 +284,7 @@ class Op(msgspec.Struct, frozen=True):
     def op_id(self) -> str:
         return self.message.op_id
 
-    def args_as(self, kind: type[A]) -> A:
+    def args_as[A](self, kind: type[A]) -> A:
         """Returns the arguments narrowed to the given type, and asserts that they have this type."""
         assert isinstance(self.args, kind), f"{self.verb} has no {kind.__name__}"
         return self.args

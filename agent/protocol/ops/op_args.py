@@ -3,8 +3,6 @@
 `Args` is the union of all argument types, including those of the other `*_args` modules.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 import msgspec
@@ -36,15 +34,15 @@ SILENCE_MAX_MS = YEAR_MS
 APPEND_MAX_BYTES = 192 * 1024
 """Maximum size of one record of a user's chain, limited by the frames between members."""
 
-Time = Annotated[int, Meta(ge=0, le=2**53)]
-ChainName = Annotated[str, Meta(max_length=128, pattern=r"^[^\x00-\x1f\x7f\ud800-\udfff]+\Z")]
-Duration = Annotated[int, Meta(ge=0, le=DEADLINE_MAX_MS)]
+type Time = Annotated[int, Meta(ge=0, le=2**53)]
+type ChainName = Annotated[str, Meta(max_length=128, pattern=r"^[^\x00-\x1f\x7f\ud800-\udfff]+\Z")]
+type Duration = Annotated[int, Meta(ge=0, le=DEADLINE_MAX_MS)]
 REASON_MAX = 200
-Reason = Annotated[
+type Reason = Annotated[
     str, Meta(min_length=1, max_length=REASON_MAX, pattern=r"^[^\x00-\x1f\x7f\ud800-\udfff]+\Z")
 ]
 """An operator's explanation for an op."""
-PlannedTime = Annotated[int, Meta(ge=1, le=YEAR_MS)]
+type PlannedTime = Annotated[int, Meta(ge=1, le=YEAR_MS)]
 """The time for which a node is expected to be out of service.
 
 Afterwards the node is reported as a problem, but doesn't resume by itself.
@@ -132,7 +130,7 @@ class ForgetMesh(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The other mesh, which is no longer watched until it is seen again."""
 
 
-ServiceName = Annotated[
+type ServiceName = Annotated[
     str, Meta(pattern=r"^((daemon|unit|container|guest):)?[^\s:/\x00-\x1f\x7f\ud800-\udfff]{1,255}\Z")
 ]
 """A service on the target: `web`, or `KIND:NAME` for anything but a daemon."""
@@ -184,7 +182,7 @@ class Silence(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Time from now until the silence begins."""
 
 
-TagKey = Annotated[str, Meta(pattern=r"^[^=\x00-\x1f\x7f\ud800-\udfff]{1,64}\Z")]
+type TagKey = Annotated[str, Meta(pattern=r"^[^=\x00-\x1f\x7f\ud800-\udfff]{1,64}\Z")]
 
 
 class Tags(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -212,7 +210,7 @@ class Put(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
     """Number of replicas to maintain. With 0, only the first node stores the file, and hands it over when drained."""
 
 
-Args = (
+type Args = (
     NoArgs
     | SetState
     | Deadline

@@ -17,8 +17,6 @@ Four rules are stricter than in sshd:
 - A certificate needs a principal from the line's `principals`, which defaults to the login name `op`.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import math
 import re

@@ -3,8 +3,6 @@
 The first line that matches a key counts, as in sshd. `operator_lines` describes the syntax and the options.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import logging
 import os
@@ -52,7 +50,7 @@ class LoginSource(Enum):
     ALREADY_CHECKED = "checked by the node that received it"
 
 
-Peer = str | None | LoginSource
+type Peer = str | LoginSource | None
 """The address from which a key is used. None means unknown, which fails every address restriction."""
 
 

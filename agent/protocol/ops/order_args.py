@@ -1,7 +1,5 @@
 """Arguments of the ops on orders. An order is a command queued for an offline host until it returns. Pure."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """Converts an order, a command queued for an offline host, to the op that the host executes. Pure."""
 
-from __future__ import annotations
-
 from agent.protocol.ops.message import Op, build_op, decode_op
 from agent.protocol.ops.order_args import OrderArgs
 from discovery.errors import LocalError, Refused

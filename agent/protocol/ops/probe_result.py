@@ -1,12 +1,12 @@
 """The options and the result of one network probe. Pure."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 import msgspec
 
-Result = Literal["open", "refused", "timeout", "unreachable", "no_name", "tls", "http", "content", "unable"]
+type Result = Literal[
+    "open", "refused", "timeout", "unreachable", "no_name", "tls", "http", "content", "unable"
+]
 """The outcome of a probe: `open` for success, or the kind of failure.
 
 `content` means that the response lacks the required text or has forbidden text. `unable` means that this host

@@ -3,8 +3,6 @@
 A signed op contains only the hash of the encrypted value, because ops are visible in the audit log.
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec
@@ -23,8 +21,8 @@ SCHEDULE_CHARS = 200
 UNREACHED = "unreached"
 """The refusal code of a host that couldn't connect to send a contact's test notification. Another host may succeed."""
 
-SecretName = Annotated[str, Meta(pattern=rf"^{NAME_PATTERN}\Z")]
-Digest = Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")]
+type SecretName = Annotated[str, Meta(pattern=rf"^{NAME_PATTERN}\Z")]
+type Digest = Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")]
 
 
 class SetSecret(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -4,12 +4,11 @@ A flag overrides `QD_<OPTION>`, which overrides the key in `config/config.toml`.
 anything starts, in one line with its source, the reason and the fix.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Container, Iterable, Mapping
 from pathlib import Path
 from typing import Any
+lazy import difflib
 
 import msgspec
 
@@ -21,6 +20,7 @@ from discovery.errors import LocalError
 from discovery.identity import default_name
 from discovery.lifecycle import State
 from discovery.member import Addr, Record, tags_excess
+lazy from agent.system.network.bind_scope import BindScope, own_addrs
 
 CONFIG_FILE = "config.toml"
 COMMAND = "command"
@@ -177,8 +177,6 @@ def _check_tags(settings: Settings) -> None:
 
     The check leaves room for the record's other fields at their maximum size.
     """
-    from agent.system.network.bind_scope import BindScope, own_addrs
-
     kind = settings.kind
     record = Record(
         pub=bytes(32),
@@ -357,6 +355,4 @@ def _unknown_key_error(path: Path, key: str, valid: list[str]) -> LocalError:
 
 def _closest_match(word: str, valid: list[str]) -> str:
     """Returns the valid name that is most similar to `word`, or an empty string if none is similar."""
-    import difflib
-
     return next(iter(difflib.get_close_matches(word, valid, n=1)), "")

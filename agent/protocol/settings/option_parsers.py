@@ -3,8 +3,6 @@
 For an invalid value, each parser raises ValueError with a message of the form "reason; fix".
 """
 
-from __future__ import annotations
-
 import ipaddress
 import re
 import shlex
@@ -14,6 +12,7 @@ from typing import Any
 
 from agent.text.quantities import DEADLINE_MAX_MS, duration_ms
 from discovery.member import Addr
+lazy from discovery.backbone.buckets import parse_servers
 
 LONGEST_TAG = 64
 BACK_WITHIN_MIN_MS = 5_000
@@ -107,7 +106,7 @@ def integer(minimum: int, maximum: int) -> Callable[[Any], int]:
 def percent(value: Any) -> float:
     try:
         number = float("nan") if isinstance(value, bool) else float(value)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         number = float("nan")
     if not 1 <= number <= 100:
         raise ValueError("not a percentage; use 1 to 100 (100 = never)")
@@ -169,8 +168,6 @@ def backbone(value: Any) -> str:
     if sep and scheme not in ("nats", "tls"):
         raise ValueError("not a backbone; use HOST:PORT or nats://HOST:PORT")
     if sep:
-        from discovery.backbone.buckets import parse_servers
-
         parse_servers(address)
     else:
         host_port(address)

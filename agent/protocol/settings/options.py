@@ -4,12 +4,11 @@ Each option is declared once, here. The names of its flag, its environment varia
 `mem_budget` is `--mem-budget`, `QD_MEM_BUDGET` and `mem_budget`. To add an option, add a row.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
+lazy import click
 
 from agent.protocol.maintenance_state import MaintenanceState
 from agent.protocol.rights import ADMIN
@@ -20,7 +19,7 @@ from discovery.lifecycle import State
 from discovery.member import MAX_ADDRS, MAX_ROLES, MAX_TAGS
 from discovery.time_units import HOUR_MS
 
-_F = TypeVar("_F", bound=Callable[..., Any])
+DEFAULT_KIND = "compute"
 
 
 class Option(msgspec.Struct, frozen=True):
@@ -70,7 +69,7 @@ AGENT_OPTIONS: tuple[Option, ...] = (
         "kind",
         lambda v: check_kind(parse.text(v)),
         "Kind of node: gateway (preferred for relaying connections), compute, or another label for its purpose.",
-        "compute",
+        DEFAULT_KIND,
         metavar="KIND",
     ),
     Option(
@@ -493,17 +492,15 @@ SECTIONS: dict[str, tuple[Option, ...]] = {
 """Tables of config.toml that belong to one program; their keys have no flags."""
 
 
-def click_options(options: Iterable[Option]) -> Callable[[_F], _F]:
+def click_options[F: Callable[..., Any]](options: Iterable[Option]) -> Callable[[F], F]:
     """Returns a decorator that adds these options to a click command.
 
     Values arrive as text, or as None or () if unset. Only `agent.protocol.settings.config` validates them, so that errors
     are the same for every source.
     """
-    import click
-
     declared = list(options)
 
-    def decorate(command: _F) -> _F:
+    def decorate(command: F) -> F:
         for option in reversed(declared):
             kwargs: dict[str, Any] = {"type": str, "metavar": option.metavar, "multiple": option.many}
             if option.flag:

@@ -1,7 +1,5 @@
 """Serves the audit log of signed operations, and the list of replicated chains with the nodes that store them."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Serves data from the replicated chains: the active spec, queued commands, secret names and user-defined chains."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import AsyncGenerator, Callable, Mapping, Set
 from dataclasses import dataclass
@@ -121,7 +119,7 @@ class ChainMethods:
             raise users.not_held_error(chain)
         return {"holders": [{"id": id_text(node), "name": self.name_of(node)} for node in holders]}
 
-    async def tail(self, link: Link, request: TailRequest) -> AsyncGenerator[ChainRecord, None]:
+    async def tail(self, link: Link, request: TailRequest) -> AsyncGenerator[ChainRecord]:
         """Yields the newest `limit` records of a chain, and with `follow` each new one.
 
         Forwards the request if this node doesn't store the chain. Raises Refused `not_held` if no node does.

@@ -1,7 +1,5 @@
 """Serves the list `operators`: the mesh's operators and, on request, the keys that only some hosts accept."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from agent.chain.admin.audit_rows import operator_rows

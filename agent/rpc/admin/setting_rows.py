@@ -1,7 +1,5 @@
 """Builds a node's rows of `qd config`."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Mapping

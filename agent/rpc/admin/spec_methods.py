@@ -1,7 +1,5 @@
 """Serves the history of applied specs: their list, a summary of each spec's changes, and their text."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time
@@ -24,6 +22,7 @@ from agent.system.runtime.event_log import wall_ms
 from agent.text.masking import mask_spec_urls
 from discovery.errors import LocalError, Refused
 from discovery.links import Link
+lazy from agent.spec.diff import changes_text
 
 logger = logging.getLogger(__name__)
 
@@ -97,8 +96,6 @@ class SpecMethods:
                 old = read(previous)
                 new = read(spec)
                 if old is not None and new is not None:
-                    from agent.spec.diff import changes_text
-
                     is_repeated = key[0] == key[1]
                     self._summaries[key] = "the same text again" if is_repeated else changes_text(old, new)
                 await asyncio.sleep(0)

@@ -1,7 +1,5 @@
 """Checks for `qd doctor` which operator keys the hosts accept, using the rows of `qd operators --all`. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from agent.chain.admin.admin_state import Spec

@@ -1,7 +1,5 @@
 """Checks for `qd doctor` that a folder is writable, and names the mount point if its disk is full."""
 
-from __future__ import annotations
-
 import errno
 import os
 from pathlib import Path

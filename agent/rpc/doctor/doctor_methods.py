@@ -1,7 +1,5 @@
 """Serves `doctor`, the diagnostics of a node, its connections and its mesh."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass

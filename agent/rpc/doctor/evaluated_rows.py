@@ -1,7 +1,5 @@
 """Gathers the rows of a mesh in the form that is evaluated for alerts, `qd doctor` and the status page."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Mapping
@@ -17,7 +15,7 @@ from discovery.errors import QuarterdeckError
 
 logger = logging.getLogger(__name__)
 
-Gather = Callable[[ListSpec, Query], Awaitable[Listing]]
+type Gather = Callable[[ListSpec, Query], Awaitable[Listing]]
 
 
 async def gather_for_evaluation(

@@ -3,8 +3,6 @@
 The gaps are unreadable data sources, checks without results, failing contacts and unresponsive hosts.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence

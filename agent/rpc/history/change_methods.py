@@ -3,15 +3,12 @@
 Each node reads its own journal. The changes of an offline node come from other nodes' copies of its journal.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
 from itertools import count
-from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -39,9 +36,7 @@ from discovery.identity import id_text
 from discovery.member import Member
 from discovery.swim import Swim
 from discovery.time_units import DAY_MS
-
-if TYPE_CHECKING:
-    from agent.host.services.systemd.unit_sources import FailedUnitSources
+lazy from agent.host.services.systemd.unit_sources import FailedUnitSources
 
 logger = logging.getLogger(__name__)
 
@@ -54,8 +49,8 @@ NEWER_TIMEOUT_S = 1.0
 FAR_FUTURE_MS = 2**53
 OPERATOR_KINDS = frozenset(("command", "copy"))
 """Kinds of changes that an operator makes through one node. They don't apply to other nodes on the same host."""
-ChangeIdentity = tuple[str, str, str | None]
-ChangeFilter = Callable[[Change], bool]
+type ChangeIdentity = tuple[str, str, str | None]
+type ChangeFilter = Callable[[Change], bool]
 
 
 @dataclass
@@ -142,9 +137,6 @@ class ChangeMethods:
         if not units or not any(row["kind"] in ("file", "copy", "package", "disk") for row in rows):
             return rows
         if self._unit_sources is None:
-            # Imported late, because it is needed only after a unit has failed.
-            from agent.host.services.systemd.unit_sources import FailedUnitSources
-
             self._unit_sources = FailedUnitSources()
         return await self._unit_sources.annotate(rows, units)
 

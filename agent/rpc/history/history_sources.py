@@ -1,7 +1,5 @@
 """Sends a request for a node's history to that node, or to the nodes that hold a copy of its journal."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable, Collection
 from dataclasses import dataclass
@@ -16,7 +14,7 @@ from agent.system.runtime.event_log import wall_ms
 from discovery.errors import Refused
 from discovery.identity import id_text, node_id
 from discovery.member import Member
-from discovery.rpc import Method, Request, Response
+from discovery.rpc import Method
 
 logger = logging.getLogger(__name__)
 
@@ -35,7 +33,7 @@ class HistorySources:
     fanout: Fanout
     resolver: NodeResolver
 
-    async def ask(
+    async def ask[Request, Response](
         self,
         node: str,
         mesh: str | None,

@@ -3,8 +3,6 @@
 Each live node reads its own journal. The metrics of an offline node come from other nodes' copies of its journal.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Iterable, Iterator

@@ -3,8 +3,6 @@
 Each node reads its own journal. The rows of an offline node come from other nodes' copies of its journal.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -3,14 +3,11 @@
 Each change also lists the healthy and the unhealthy hosts that had the same change.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 from agent.context.node_context import NodeContext
 from agent.host.changes.hint import may_precede
@@ -52,8 +49,7 @@ READY_TIMEOUT_S = 0.4
 CACHE_TTL_S = 15.0
 """Time for which a result is cached, because a console polls an open page continuously."""
 
-PageRequest = TypeVar("PageRequest")
-PageMethod = Callable[[Link, PageRequest], Awaitable[NodePage]]
+type PageMethod[PageRequest] = Callable[[Link, PageRequest], Awaitable[NodePage]]
 
 
 class NodeHealth:
@@ -94,7 +90,7 @@ class RelatedChanges:
     _cache: dict[tuple[str, int], tuple[float, list[Row]]] = field(default_factory=dict)
     _read_task: asyncio.Task[list[Row]] | None = None
 
-    def with_changes(self, method: PageMethod[PageRequest]) -> PageMethod[PageRequest]:
+    def with_changes[PageRequest](self, method: PageMethod[PageRequest]) -> PageMethod[PageRequest]:
         """Wraps a handler that returns a node page, so that the page includes `changes`.
 
         The value is None if the changes are unknown, or if the caller is another mesh.

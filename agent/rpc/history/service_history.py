@@ -1,7 +1,5 @@
 """Serves `service_history`: the hourly CPU and memory use of one service, even if its node is offline."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Collection, Iterable, Mapping

@@ -1,7 +1,5 @@
 """Searches one node's local data: events, failures, the audit log, daemon logs, and the host's services and their logs."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -36,6 +34,9 @@ from agent.text.masking import mask_spec_urls
 from discovery.error_log import log_and_ignore
 from discovery.errors import Refused, Unreachable
 from discovery.identity import id_text
+lazy from agent.host.logs.file_search import search_files
+lazy from agent.programs.supervisor.log_files import read_log
+lazy from agent.views.events.event_rows import EventRow
 
 logger = logging.getLogger(__name__)
 
@@ -90,8 +91,6 @@ class HostSearch:
         return hits
 
     async def _search_events(self, hits: Hits, mesh_wide: bool) -> None:
-        from agent.views.events.event_rows import EventRow  # late: only a search has to format events
-
         own_id = id_text(self.context.id)
         for count, event in enumerate(self.context.events.recent(), 1):
             if count % YIELD_EVERY == 0:
@@ -146,8 +145,6 @@ class HostSearch:
 
     async def logs(self, query: LogQuery) -> Hits:
         """Searches the logs of this node's daemons, including the output of earlier runs."""
-        from agent.programs.supervisor.log_files import read_log  # late: an idle agent reads no logs
-
         hits = self.hits(query)
         with _note_timeout(hits):
             async with asyncio.timeout(LOGS_TIMEOUT_S), self._locks["logs"]:
@@ -231,8 +228,6 @@ def _note_timeout(hits: Hits) -> Iterator[None]:
 
 async def _search_files(hits: Hits, units: Mapping[str, Sequence[str]]) -> None:
     """Searches the files under /var/log. `units` has the aliases of each unit."""
-    from agent.host.logs.file_search import search_files  # late: an idle agent reads no logs
-
     # rsyslog copies the journal to files.
     in_journal = {hit["text"] for hit in hits.rows if hit["where"] == "log"}
     async with contextlib.aclosing(search_files(hits.query, HITS_MAX + 1, units, hits.notes)) as found:

@@ -1,13 +1,10 @@
 """Reads another node's logs from that node or, while it is offline, from the copies on other nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, TypeVar
 
 import msgspec
 
@@ -34,9 +31,7 @@ from discovery.member import Member
 from discovery.rpc import StreamMethod
 from discovery.swim import Swim
 from discovery.text import clean
-
-if TYPE_CHECKING:
-    from agent.rpc.logs.search_hits import Hits
+lazy from agent.rpc.logs.search_hits import Hits
 
 logger = logging.getLogger(__name__)
 
@@ -46,8 +41,6 @@ PRESENCE_POLL_S = 1.0
 """Interval for checking whether the node of a log request has gone offline or returned."""
 LAST_SEEN = "last_seen"
 """Name of the replicated host report, which includes the last log lines of a node's failed services."""
-
-LogRequest = TypeVar("LogRequest", bound=LogFilter)
 
 
 @dataclass
@@ -79,7 +72,7 @@ class RemoteLogs:
     def is_remote(self, node: str) -> bool:
         return node != id_text(self.context.id)
 
-    async def stream(
+    async def stream[LogRequest: LogFilter](
         self,
         link: Link,
         node: str,
@@ -219,6 +212,6 @@ class _LastSeen(msgspec.Struct):
     lines: list[_ServiceLine] = []
 
 
-async def _as_async_generator(lines: list[SentLine]) -> AsyncGenerator[SentLine, None]:
+async def _as_async_generator(lines: list[SentLine]) -> AsyncGenerator[SentLine]:
     for line in lines:
         yield line

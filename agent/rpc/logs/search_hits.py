@@ -1,7 +1,5 @@
 """Collects search hits, shortens their text, and selects the hits to keep if there are too many."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 

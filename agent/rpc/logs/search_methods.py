@@ -1,7 +1,5 @@
 """Serves the fleet-wide text search. Each node searches its own data, and hits are streamed to the client as they arrive."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection
@@ -116,7 +114,7 @@ class SearchMethods:
         is_complete = may_read_logs or not may_operate
         return {**hits.response(), "boot": boot_id() if is_complete else None}
 
-    async def search(self, link: Link, request: SearchRequest) -> AsyncGenerator[SearchResponse, None]:
+    async def search(self, link: Link, request: SearchRequest) -> AsyncGenerator[SearchResponse]:
         """Yields hits as they arrive from all live nodes, or only from the node ids in `nodes`."""
         query = _query_of(request)
         mesh = request.get("mesh")

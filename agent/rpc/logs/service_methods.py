@@ -1,14 +1,11 @@
 """Resolves the names and reads the logs of a host's services, including those that Quarterdeck didn't start."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
 from collections.abc import AsyncGenerator, Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING
 
 from agent.context.node_context import NodeContext
 from agent.host.log_query import LogQuery, messages, select_lines
@@ -43,9 +40,9 @@ from discovery.errors import Refused
 from discovery.identity import id_text
 from discovery.links import Handler, Link
 from discovery.member import Member
-
-if TYPE_CHECKING:
-    from agent.programs.supervisor.daemon_log import DaemonLog
+lazy from agent.host.logs.merged_log import read_file
+lazy from agent.programs.supervisor.daemon_log import DaemonLog
+lazy from agent.programs.supervisor.log_files import read_log
 
 logger = logging.getLogger(__name__)
 FORWARD_TIMEOUT_S = 8.0
@@ -74,7 +71,7 @@ class ServiceMethods:
             return response
         return {"name": await self.host_services.canonical_name(Service(name))}
 
-    async def log(self, link: Link, request: ServiceLogRequest) -> AsyncGenerator[LogMessage, None]:
+    async def log(self, link: Link, request: ServiceLogRequest) -> AsyncGenerator[LogMessage]:
         """Yields the requested log lines of a unit, container, file or removed daemon, and with `follow` each new line.
 
         The name `run:ID` selects the last output of a failed command, which only admins may read. Raises Refused
@@ -96,7 +93,7 @@ class ServiceMethods:
             # No more lines will arrive, but the stream stays open until the caller closes it.
             await asyncio.Event().wait()
 
-    async def _open_log(self, name: str, query: LogQuery) -> AsyncGenerator[SentLine, None]:
+    async def _open_log(self, name: str, query: LogQuery) -> AsyncGenerator[SentLine]:
         """Returns the log lines of the local service `name`, or else of a removed daemon with that name.
 
         If neither exists and `name` is JOURNAL, returns the lines of the host's whole systemd journal.
@@ -104,8 +101,6 @@ class ServiceMethods:
         if name.startswith(failed_commands.LOG_PREFIX):
             return select_lines(self._failed_command_lines(name), query)
         if name.startswith("/"):
-            from agent.host.logs.merged_log import read_file  # late: an idle agent reads no logs
-
             return read_file(name, query)
         try:
             service = await self.host_services.find_log(name)
@@ -143,7 +138,7 @@ class ServiceMethods:
         async with contextlib.aclosing(self.host_services.read_log(service, LogQuery(LINES_READ))) as lines:
             return cause_line([(line["at_ms"], line["line"]) async for line in lines])
 
-    async def _failed_command_lines(self, name: str) -> AsyncGenerator[SentLine, None]:
+    async def _failed_command_lines(self, name: str) -> AsyncGenerator[SentLine]:
         context = self.context
         op_id = name.removeprefix(failed_commands.LOG_PREFIX)
         lines = failed_commands.read_saved_output(context.folder.path, op_id)
@@ -163,9 +158,7 @@ class ServiceMethods:
         }
 
 
-async def _daemon_lines(log: DaemonLog, query: LogQuery) -> AsyncGenerator[SentLine, None]:
-    from agent.programs.supervisor.log_files import read_log  # late: an idle agent reads no logs
-
+async def _daemon_lines(log: DaemonLog, query: LogQuery) -> AsyncGenerator[SentLine]:
     async with contextlib.aclosing(read_log(log, query)) as lines:
         async for line in lines:
             yield line.data()

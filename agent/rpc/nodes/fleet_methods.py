@@ -3,8 +3,6 @@
 Each live node reports its own rows. The rows of dead nodes come from other nodes' copies of their data.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mapping
 from dataclasses import dataclass
 
@@ -172,7 +170,7 @@ class FleetMethods:
         live_ids = {self.context.id, *(member.id for member in await self.fanout.live_nodes(query.mesh))}
         return all(int(node, 16) in live_ids for node in query.nodes)
 
-    async def past(self, link: Link, request: PastRequest) -> AsyncGenerator[PastFrame, None]:
+    async def past(self, link: Link, request: PastRequest) -> AsyncGenerator[PastFrame]:
         """Yields the load samples between `from_ms` and `to_ms`, with one row per node. `now_ms` is the caller's clock.
 
         An offline node has a row if another node stores a copy of its journal.

@@ -4,8 +4,6 @@
 host's monotonic clock. Unknown values are None.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 import msgspec

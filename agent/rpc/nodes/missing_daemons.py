@@ -1,7 +1,5 @@
 """Builds rows for daemons that no live node reports: those that couldn't be placed, and those of dead nodes."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Container, Iterable, Iterator

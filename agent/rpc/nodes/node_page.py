@@ -1,7 +1,5 @@
 """Builds the detail page of a node from gossip, the engine and the journal. A dead node's page has its last known state."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable, Mapping

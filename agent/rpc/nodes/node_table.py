@@ -3,8 +3,6 @@
 Members send their load metrics only while a user is viewing them; see `request_vitals`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time
@@ -22,6 +20,7 @@ from discovery.directory import MeshEntry, RemoteNode
 from discovery.identity import id_text
 from discovery.member import Member
 from discovery.swim import Swim
+lazy from agent.system.home.spawn import SpawnRegistry
 
 logger = logging.getLogger(__name__)
 
@@ -137,8 +136,6 @@ class NodeTable:
 
     def spawned_rows(self) -> list[Row]:
         """Returns rows for the nodes that were started locally in the background, and haven't joined the mesh yet."""
-        from agent.system.home.spawn import SpawnRegistry
-
         remotes = [member for _, member in self.federation.remote_nodes()]
         all_nodes = (self.swim.local, *self.swim.members.values(), *remotes)
         listed_ids = {id_text(member.id) for member in all_nodes}

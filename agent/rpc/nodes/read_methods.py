@@ -1,7 +1,5 @@
 """Serves the read-only methods for nodes, meshes, node pages, daemon logs and events."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -9,7 +7,7 @@ import time
 from collections.abc import AsyncGenerator
 from dataclasses import dataclass
 from itertools import islice
-from typing import TYPE_CHECKING, cast
+from typing import cast
 
 from agent.context.node_context import NodeContext
 from agent.host.log_query import LogQuery, messages
@@ -39,9 +37,8 @@ from discovery.identity import id_text
 from discovery.lifecycle import State
 from discovery.links import Link
 from discovery.rpc import Empty
-
-if TYPE_CHECKING:
-    from agent.programs.supervisor.daemon_log import DaemonLog
+lazy from agent.programs.supervisor.daemon_log import DaemonLog
+lazy from agent.programs.supervisor.log_files import read_log
 
 logger = logging.getLogger(__name__)
 
@@ -68,7 +65,7 @@ class ReadMethods:
     local_node: LocalNode
     engine: Engine
 
-    async def nodes(self, link: Link, request: NodesRequest) -> AsyncGenerator[NodesResponse, None]:
+    async def nodes(self, link: Link, request: NodesRequest) -> AsyncGenerator[NodesResponse]:
         """Yields the rows of all visible nodes, ROWS_PER_FRAME at a time. `all` includes offline nodes."""
         federation = self.federation
         mesh = request.get("mesh")
@@ -129,13 +126,11 @@ class ReadMethods:
         """Returns the page of a dead node that is no longer a member, from other nodes' copies of its data."""
         return await self.pages.page_of_evicted(request["name"])
 
-    async def daemon_log(self, link: Link, request: DaemonLogRequest) -> AsyncGenerator[LogMessage, None]:
+    async def daemon_log(self, link: Link, request: DaemonLogRequest) -> AsyncGenerator[LogMessage]:
         """Yields the requested lines of a daemon's output, and with `follow` each new line.
 
         Raises Refused `unknown` if the node has no such daemon.
         """
-        from agent.programs.supervisor.log_files import read_log  # late: an idle agent reads no logs
-
         name = request["daemon"]
         query = LogQuery.of(request)
         node = request.get("node")
@@ -179,7 +174,7 @@ class ReadMethods:
             await asyncio.gather(federation.directory_client.ready(), self.table.refresh_vitals())
         return {"meshes": federation.rows()}
 
-    async def events(self, link: Link, request: EventsRequest) -> AsyncGenerator[EventsResponse, None]:
+    async def events(self, link: Link, request: EventsRequest) -> AsyncGenerator[EventsResponse]:
         """Yields the last `limit` events of this node or of `node`, EVENTS_PER_FRAME at a time.
 
         If `node` is offline, yields the events that this node has recorded about it.
@@ -205,7 +200,7 @@ class ReadMethods:
         await self.federation.directory_client.ready()
         return self.resolver.resolve(text)
 
-    async def follow(self, link: Link, request: EventsRequest) -> AsyncGenerator[Event, None]:
+    async def follow(self, link: Link, request: EventsRequest) -> AsyncGenerator[Event]:
         """Yields the last `limit` events of this node or of `node`, and then each new event.
 
         If `node` is offline, yields the local events about it, and ends the stream when it returns.

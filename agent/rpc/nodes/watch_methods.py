@@ -1,7 +1,5 @@
 """Serves `watch`, which streams node rows and events to consoles: first the full state, and then only the changes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -59,7 +57,7 @@ class WatchMethods:
         self._absence_version: object = None
         """The inventory's version and the queued commands at the time of the last frame, to detect changes in either."""
 
-    async def watch(self, link: Link, request: WatchRequest) -> AsyncGenerator[WatchFrame, None]:
+    async def watch(self, link: Link, request: WatchRequest) -> AsyncGenerator[WatchFrame]:
         """Yields one message with all node rows and recent events, and then between 1 and 10 a second with the changes.
 
         `all` includes the rows of offline nodes.

@@ -1,7 +1,5 @@
 """Tracks the open `watch` streams. The code that serves them, `watch_methods`, is loaded only on demand."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Forwards RPC calls, streams and tunnels to their target node."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time
@@ -19,7 +17,7 @@ from discovery.identity import id_text
 from discovery.lifecycle import State
 from discovery.links import Link, Tunnel
 from discovery.member import Member
-from discovery.rpc import Method, Request, Response, StreamMethod, TunnelMethod
+from discovery.rpc import Method, StreamMethod, TunnelMethod
 
 logger = logging.getLogger(__name__)
 
@@ -40,13 +38,13 @@ class Forwarder:
     directory_client: DirectoryClient
     router: Router
 
-    async def call(
+    async def call[Request, Response](
         self, target: Member, method: Method[Request, Response], request: Request, timeout_s: float
     ) -> tuple[Response, str]:
         """Calls a method on another node. Returns (response, route), where `route` describes the path taken."""
         return await self.router.call(target, method, request, timeout_s)
 
-    async def call_with_retries(
+    async def call_with_retries[Request, Response](
         self, target: Member, method: Method[Request, Response], request: Request, timeout_s: float
     ) -> tuple[Response, str]:
         """Calls a method on another node, retrying failed attempts for up to RETRY_FOR_S. Returns (response, route).
@@ -104,7 +102,7 @@ class Forwarder:
             raise
         return link
 
-    async def tunnel(
+    async def tunnel[Request, Response](
         self, target: Member, method: TunnelMethod[Request, Response], request: Request, timeout_s: float
     ) -> Tunnel:
         """Opens a tunnel to another node. If the existing link doesn't respond, retries once on another route."""
@@ -119,8 +117,8 @@ class Forwarder:
         link, _ = await self.router.link_to(target)
         return await link.tunnel(method, request, timeout_s)
 
-    def stream(
+    def stream[Request, Response](
         self, target: Member, method: StreamMethod[Request, Response], request: Request
-    ) -> AsyncGenerator[Response, None]:
+    ) -> AsyncGenerator[Response]:
         """Yields the items of a stream from another node. The request may be retried, so it must be idempotent."""
         return routed_stream(self.router, target, method, request)

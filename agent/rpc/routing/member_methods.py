@@ -1,7 +1,5 @@
 """Serves the parts of the gossip protocol that run over SSH links: reliable messages, push/pull and introductions."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import dataclass
 

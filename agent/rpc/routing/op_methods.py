@@ -3,8 +3,6 @@
 Any login may submit an op. The target authorizes it by its signature, and not by the login that delivered it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

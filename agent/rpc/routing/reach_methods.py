@@ -4,8 +4,6 @@ A caller can make every host open a connection, so the methods require the role 
 request in the audit log.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncGenerator, Callable
@@ -30,6 +28,7 @@ from discovery.identity import id_text
 from discovery.links import Link, Login
 from discovery.member import Member
 from discovery.versions import other_version
+lazy from agent.mesh.network.probe import probe
 
 logger = logging.getLogger(__name__)
 
@@ -55,7 +54,7 @@ class ReachMethods:
         operator = by[:OPERATOR_NAME_CHARS] if by else self.caller_name(link.login)
         return await self._check(_parse_endpoint(request["endpoint"]), operator)
 
-    async def reach(self, link: Link, request: ReachRequest) -> AsyncGenerator[ReachFrame, None]:
+    async def reach(self, link: Link, request: ReachRequest) -> AsyncGenerator[ReachFrame]:
         """Probes an endpoint from each selected node, and yields each node's result as soon as it arrives."""
         endpoint = _parse_endpoint(request["endpoint"])
         context = self.context
@@ -124,7 +123,6 @@ class ReachMethods:
             return _not_probed(error.code, error.sentence)
         if self._running >= CHECKS_MAX:
             return _not_probed("busy", f"this node is already running {self._running} checks; try again")
-        from agent.mesh.network.probe import probe  # late: few agents ever need it
 
         self._running += 1
         try:

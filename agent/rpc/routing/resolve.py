@@ -1,15 +1,13 @@
 """Finds nodes by name or id, and names by node id: in this mesh, in other meshes, and among departed nodes."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from agent.context.node_context import NodeContext
 from agent.mesh.federation.directory_client import running_member
+from agent.mesh.federation.federation import Federation
 from agent.mesh.inventory.inventory import Inventory
 from agent.mesh.inventory.inventory_entry import evidence_text, last_seen_ms
 from agent.protocol.api.nodes import ResolvedNode
@@ -22,9 +20,6 @@ from discovery.lifecycle import EVIDENCE_TEXT, Evidence, State
 from discovery.member import Member, Record
 from discovery.swim import Swim
 from discovery.wording import some_names
-
-if TYPE_CHECKING:
-    from agent.mesh.federation.federation import Federation
 
 NAMES_SHOWN = 8
 

@@ -4,8 +4,6 @@ A caller names a node, never an address or a port: the agent connects only to 12
 The tunnel carries end-to-end SSH, so relaying nodes can't read it. Each node records its own refusals.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import socket
@@ -25,6 +23,7 @@ from discovery.identity import id_text
 from discovery.links import Handler, Link, Login, SocketStream, Tunnel, splice
 from discovery.links.tunnel import Stream
 from discovery.member import Member
+lazy from discovery.links.host_key import host_key_at
 
 logger = logging.getLogger(__name__)
 
@@ -118,8 +117,6 @@ class SshdMethods:
     async def _local_host_key(self, link: Link) -> str:
         key, read_at = self._host_key
         if time.monotonic() - read_at > HOST_KEY_MAX_AGE_S:
-            from discovery.links.host_key import host_key_at
-
             try:
                 key = await host_key_at((LOOPBACK, self.port), CONNECT_TIMEOUT_S)
             except Unreachable as error:

@@ -3,8 +3,6 @@
 `time.monotonic` stops during a suspend, so a ten-minute deadline on that clock could last all night.
 """
 
-from __future__ import annotations
-
 import time
 
 

@@ -4,8 +4,6 @@ Within one boot it uses CLOCK_BOOTTIME, which can't be set. After a reboot it fa
 clock was set back, the remaining time is capped at its value when the deadline was stored.
 """
 
-from __future__ import annotations
-
 import time
 from typing import NamedTuple
 

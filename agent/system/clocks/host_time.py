@@ -1,7 +1,5 @@
 """Handles timestamps that a wrong clock or a program may have set to any value. Pure."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 LATEST_MS = 253_402_128_000_000

@@ -8,8 +8,6 @@ deadlines move them. Whatever deletes by age takes its limit from `retention`.
 Use `wall_ms` instead to compare with the times of files, logs and other programs.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 

@@ -6,8 +6,6 @@ filled the disk may use up the freed space. They are separate files, because del
 full copy-on-write file system can't truncate a file.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

@@ -14,8 +14,6 @@ The first two share one thread, so their writes happen in the order of the calls
 never respond, see `path_calls`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import logging
@@ -23,14 +21,12 @@ import threading
 import time
 from collections.abc import Callable, Hashable
 from concurrent.futures import Executor
-from typing import ParamSpec, TypeVar
+lazy from concurrent.futures import ThreadPoolExecutor
 
 from discovery.errors import Refused
 
 logger = logging.getLogger(__name__)
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
 UNORDERED_THREADS = 4
 STALLED_AFTER_S = 30.0
@@ -43,7 +39,7 @@ _started_s: dict[int, float] = {}
 """Start time of each write in progress, by thread id."""
 
 
-def write_in_order(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> asyncio.Future[T]:
+def write_in_order[**P, T](work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> asyncio.Future[T]:
     """Queues `work` after all earlier writes, and returns a future. Cancelling the future doesn't stop the work."""
     return asyncio.shield(_queue(functools.partial(work, *args, **kwargs)))
 
@@ -88,7 +84,7 @@ def is_waiting(key: Hashable) -> bool:
     return key in _waiting
 
 
-def run_on_disk(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> asyncio.Future[T]:
+def run_on_disk[**P, T](work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> asyncio.Future[T]:
     """Runs `work` in the disk thread pool, independently of the write queue, and returns a future."""
     call = functools.partial(work, *args, **kwargs)
     return asyncio.get_running_loop().run_in_executor(_pool("disk", UNORDERED_THREADS), call)
@@ -121,7 +117,7 @@ def refuse_if_stalled(code: str = "busy") -> None:
         raise Refused(code, "the disk of this node doesn't respond")
 
 
-def run_watched(work: Callable[[], T]) -> T:
+def run_watched[T](work: Callable[[], T]) -> T:
     """Runs a write in the calling thread while `is_stalled` monitors its duration. For stores with their own thread."""
     thread = threading.get_ident()
     _started_s[thread] = time.monotonic()
@@ -141,8 +137,6 @@ def running_loop() -> asyncio.AbstractEventLoop | None:
 
 @functools.cache
 def _pool(name: str, threads: int) -> Executor:
-    from concurrent.futures import ThreadPoolExecutor  # late: most commands never need it
-
     return ThreadPoolExecutor(threads, name)
 
 
@@ -150,7 +144,7 @@ def _writer() -> Executor:
     return _pool("disk-writer", 1)
 
 
-def _queue(work: Callable[[], T]) -> asyncio.Future[T]:
+def _queue[T](work: Callable[[], T]) -> asyncio.Future[T]:
     return asyncio.get_running_loop().run_in_executor(_writer(), run_watched, work)
 
 

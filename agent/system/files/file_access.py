@@ -3,8 +3,6 @@
 Replacing a file atomically creates a new inode, so this metadata must be copied to preserve who can access the file.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import logging

@@ -1,7 +1,5 @@
 """Reads and sets the flags of a file that `lsattr` shows; see ioctl_iflags(2)."""
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import logging

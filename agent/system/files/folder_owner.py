@@ -5,8 +5,6 @@ The owner can replace any path there with a symlink, which root would follow to 
 `qd deploy` sends this module to hosts, so it uses only the standard library.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -1,7 +1,5 @@
 """Detects a disk that has run out of space, inodes or quota."""
 
-from __future__ import annotations
-
 import errno
 import os
 import tempfile

@@ -1,7 +1,5 @@
 """Watches folders with inotify. Polling hundreds of files would cost more than all other work of an idle agent."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ctypes
@@ -86,7 +84,7 @@ class FileWatcher:
                 if reported_name not in names:
                     self._folders[watch_id] = (*names, reported_name)
             return True
-        except (AttributeError, OSError):
+        except AttributeError, OSError:
             return False
 
     def has_pending_events(self) -> bool:

@@ -5,8 +5,6 @@ executor nor delays the process's exit. While a thread hangs, further calls on t
 immediately, so threads don't pile up. A few threads are reused, because starting one costs more than most calls.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno
@@ -21,7 +19,6 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 from queue import SimpleQueue
-from typing import TypeVar
 
 from agent.system.files.mounts import Mount, read_mounts
 from discovery.error_log import log_and_ignore
@@ -29,7 +26,6 @@ from discovery.text import os_text
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 PATH_TIMEOUT_S = 5.0
 """Default timeout of a call, and the minimum time after which its path is considered to hang."""
@@ -95,7 +91,7 @@ def _release_worker(worker: _Worker) -> None:
         worker.jobs.put(None)
 
 
-async def call_on_path(
+async def call_on_path[T](
     path: str | Path,
     work: Callable[[], T],
     *,
@@ -206,7 +202,7 @@ def detach(descriptors: list[int]) -> None:
             thread.join()
 
 
-def _capture_outcome(work: Callable[[], T]) -> Callable[[], T]:
+def _capture_outcome[T](work: Callable[[], T]) -> Callable[[], T]:
     """Runs the work. Returns a function that returns its result or raises its error."""
     try:
         result = work()

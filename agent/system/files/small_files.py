@@ -1,13 +1,12 @@
 """Writes small files atomically: a reader sees either the old or the new content, even after a crash."""
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os
 import stat
 from collections.abc import Iterable, Iterator
 from pathlib import Path
+lazy import ctypes
 
 MODE = 0o600
 TEMPORARY_SUFFIX = ".tmp"
@@ -85,8 +84,6 @@ def sync_folder(folder: Path) -> None:
 
 def sync_file_systems(folders: Iterable[Path]) -> None:
     """Flushes the file systems of these folders, which is much faster than an fsync for each of many files."""
-    import ctypes
-
     libc = ctypes.CDLL(None, use_errno=True)
     for folder in {folder.stat().st_dev: folder for folder in folders}.values():
         with _folder_fd(folder) as fd:

@@ -1,7 +1,5 @@
 """Stores paths as valid Unicode, so that a file whose name is not UTF-8 can be found again. Pure."""
 
-from __future__ import annotations
-
 import re
 
 _BYTE = re.compile("[\udc80-\udcff]")

@@ -1,23 +1,20 @@
 """Detects and restarts local nodes whose process is running but doesn't respond."""
 
-from __future__ import annotations
-
 import logging
 import os
 import shlex
 import socket
 import subprocess
 from pathlib import Path
-from typing import TYPE_CHECKING
+
+lazy import psutil
 
 from agent.system.home.home import Home, RunEntry
 from agent.system.home.spawn import open_log
 from agent.system.processes.process_id import stat_of
 from discovery.error_log import log_and_ignore
 from discovery.errors import LocalError, Unreachable
-
-if TYPE_CHECKING:
-    import psutil
+lazy from agent.system.home.other_agents import is_agent
 
 logger = logging.getLogger(__name__)
 
@@ -61,8 +58,6 @@ def is_stopped(entry: RunEntry) -> bool:
 
 def hanging_text(entry: RunEntry) -> str:
     """Returns the error message for an unresponsive node, including how to restart it."""
-    import psutil  # late: slow to import, and needed only when an agent hangs
-
     remedy = f"`qd spawn --mesh {entry.mesh} --name {entry.name}` kills and restarts it"
     if entry.ends_with_console:
         remedy = "close the console that started it"
@@ -82,10 +77,6 @@ def kill_and_restart(
     with `--stdin-goodbye` gets a new stdin pipe, and so exits with the caller. Raises LocalError if the process can't
     be killed or belongs to a console.
     """
-    import psutil  # late: slow to import, and needed only when an agent hangs
-
-    from agent.system.home.other_agents import is_agent
-
     if entry.ends_with_console:
         # Without its console's pipe, the new process would be a permanent node that accepts every command.
         raise LocalError(hanging_text(entry))

@@ -5,8 +5,6 @@ spool, and then sent to the socket. The spool works while the agent is down, and
 full. An agent listens on the socket before it reads the spool, so no report is missed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Iterator
@@ -32,7 +30,7 @@ REPORT_MAX_BYTES = 64 * 1024
 LINES_MAX = 20
 LINE_MAX_CHARS = 200
 
-UnixMs = Annotated[int, Meta(ge=0, le=LATEST_MS)]
+type UnixMs = Annotated[int, Meta(ge=0, le=LATEST_MS)]
 
 
 class Report(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

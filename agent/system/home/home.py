@@ -12,8 +12,6 @@ Layout below a home directory::
     run/<mesh>.<name>.json                   (XDG: in the state directory, and in the runtime directory of the login)
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import contextlib
@@ -25,6 +23,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import msgspec
+lazy import psutil
 
 from agent.system.files.file_access import move_into_place, resolve_guarded
 from agent.system.files.small_files import make_folder, sync_folder, write_file
@@ -224,7 +223,7 @@ class RunEntry(msgspec.Struct, frozen=True):
                 if not stat.S_ISREG(os.fstat(fd).st_mode):
                     return None
                 return msgspec.json.decode(file.read(RUN_FILE_MAX_BYTES), type=cls)
-        except (OSError, msgspec.MsgspecError):
+        except OSError, msgspec.MsgspecError:
             return None
 
     def alive(self) -> bool:
@@ -247,7 +246,6 @@ def is_process_running(pid: int, start: float, boot: Boot | None = None) -> bool
         if stat_now is None or stat_now.state == "Z":
             return False
         return abs(start - boot.at - stat_now.start / TICKS_PER_S) < START_SLACK_S
-    import psutil  # imported lazily, because an agent doesn't need it
 
     try:
         process = psutil.Process(pid)

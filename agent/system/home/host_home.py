@@ -1,7 +1,5 @@
 """Locates the agent that `qd deploy` installed on this host, for users who run `qd` there."""
 
-from __future__ import annotations
-
 import logging
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Stores the options of a node's last start, so that `qd spawn` and the console can restart it the same way."""
 
-from __future__ import annotations
-
 import logging
 import os
 from pathlib import Path

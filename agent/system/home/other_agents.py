@@ -4,8 +4,6 @@ The result is only a hint for a user who has no agent. Agents are found in the p
 the run file if that is readable, and otherwise from the kernel's socket tables.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import pwd
@@ -99,7 +97,7 @@ def _is_starting(process: psutil.Process, argv: Sequence[str], home: Home) -> bo
         if root:
             return Path(process.cwd(), root, "config") == home.config
         return _xdg_config_home(env) / "quarterdeck" == home.config
-    except (psutil.Error, OSError):
+    except psutil.Error, OSError:
         return False
 
 
@@ -146,7 +144,7 @@ def _describe(process: psutil.Process, argv: Sequence[str]) -> OtherAgent:
         user = f"user {uid}"
     try:
         env = process.environ()
-    except (psutil.Error, OSError):
+    except psutil.Error, OSError:
         env = {}
     mesh = option_value(argv, "mesh") or env.get("QD_MESH")
     root = option_value(argv, "home") or env.get("QD_HOME")

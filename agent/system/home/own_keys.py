@@ -1,7 +1,5 @@
 """Reads the fingerprints of the key files in a configuration folder, and backs up those files."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import logging

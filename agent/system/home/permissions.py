@@ -1,7 +1,5 @@
 """Checks and fixes the permissions of a home's folders. A user with write access could add keys and operators."""
 
-from __future__ import annotations
-
 import logging
 import stat
 from pathlib import Path

@@ -4,8 +4,6 @@ The registry only covers the time between a node's start and the first gossip ab
 node is alive: an entry is ignored once its process has exited.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import shutil
@@ -18,6 +16,7 @@ from pathlib import Path
 from typing import IO
 
 import msgspec
+lazy import psutil
 
 import agent
 from agent.system.home import Boot, Home, RunEntry, is_process_running, make_identity, write_private
@@ -97,7 +96,7 @@ class SpawnRegistry:
     def _read(self) -> dict[str, SpawnedNode]:
         try:
             return msgspec.json.decode(self.path.read_bytes(), type=dict[str, SpawnedNode])
-        except (OSError, msgspec.MsgspecError):
+        except OSError, msgspec.MsgspecError:
             return {}
 
 
@@ -269,8 +268,6 @@ def register(
     home: Home, slot: NodeSlot, pid: int, identity: Identity, addr: str = "", *, workstation: bool = False
 ) -> SpawnedNode:
     """Adds a started node to the list of locally started nodes, and returns its entry. `addr` is empty until known."""
-    import psutil  # imported lazily, because an agent doesn't need it
-
     try:
         start = psutil.Process(pid).create_time()
     except psutil.Error:

@@ -5,8 +5,6 @@ the direct dependencies. `running_build` computes it once at startup, and `DiskW
 ignores the installation path and file times, so the fingerprints of different nodes are comparable.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import hashlib
@@ -17,13 +15,12 @@ import sys
 import time
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
+lazy from importlib import metadata
 
 from agent.system.install.version_folder import installed_path
 from discovery.time_units import HOUR_S
-
-if TYPE_CHECKING:
-    from agent.system.files.inotify import FileWatcher
+lazy from agent.system.files.disk_threads import run_on_disk
+lazy from agent.system.files.inotify import FileWatcher
 
 DISTRIBUTION = "quarterdeck"
 PACKAGES = ("discovery", "agent", "tui")
@@ -59,8 +56,8 @@ SAME_TICK_NS = 20_000_000
 
 _DIST_INFO = re.compile(r"(.+?)-([0-9][^-]*)\.dist-info")
 
-FolderTimes = tuple[tuple[str, int], ...]
-Stamp = tuple[object, ...]
+type FolderTimes = tuple[tuple[str, int], ...]
+type Stamp = tuple[object, ...]
 """A cheap summary of file metadata, which is compared to detect changes without reading the files."""
 
 
@@ -170,8 +167,6 @@ class CodeWatch:
     """Detects that a node or its daemons run outdated code. `old_daemons` returns the outdated daemons' names."""
 
     def __init__(self, node: str, build: str, old_daemons: Callable[[], Sequence[str]]) -> None:
-        from agent.system.files.inotify import FileWatcher  # late: `qd --version` needs no ctypes
-
         self._node = node
         self._build = build
         self._old_daemons = old_daemons
@@ -182,8 +177,6 @@ class CodeWatch:
 
         Uses a thread, because checking hundreds of uncached files can take most of a second on a slow disk.
         """
-        from agent.system.files.disk_threads import run_on_disk  # late: it loads asyncio
-
         if self._disk.may_have_changed():
             await run_on_disk(self._disk.current)
 
@@ -205,7 +198,7 @@ def _folders() -> tuple[tuple[str, str], ...]:
     for package in PACKAGES:
         try:
             spec = importlib.util.find_spec(package)
-        except (ImportError, ValueError):
+        except ImportError, ValueError:
             continue
         if spec is not None:
             folders += [(package, installed_path(folder)) for folder in spec.submodule_search_locations or ()]
@@ -296,11 +289,9 @@ def _normalize_name(name: str) -> str:
 
 
 def _metadata_version(name: str) -> str:
-    import importlib.metadata
-
     try:
-        return importlib.metadata.version(name)
-    except (importlib.metadata.PackageNotFoundError, OSError):
+        return metadata.version(name)
+    except metadata.PackageNotFoundError, OSError:
         return "-"
 
 

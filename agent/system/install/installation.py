@@ -1,7 +1,5 @@
 """Finds the running installation of Quarterdeck, and any other installations on this host."""
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

@@ -1,7 +1,5 @@
 """Describes the running Python interpreter, and detects when a system upgrade has replaced it."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

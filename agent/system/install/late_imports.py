@@ -4,8 +4,6 @@ Modules of two builds are incompatible, and the agent keeps running until `qd up
 hasn't loaded yet, and imports them from that copy.
 """
 
-from __future__ import annotations
-
 import contextlib
 import importlib.util
 import logging

@@ -4,8 +4,6 @@ The unit has no sandboxing (ProtectSystem, PrivateTmp, NoNewPrivileges), because
 inherit the restrictions. A read-only agent starts none, and gets a sandbox from a drop-in.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

@@ -5,8 +5,6 @@ version's own folder, so an upgrade changes neither its late imports nor its hel
 an upgrade, or that may outlive the folder, has to use `current`.
 """
 
-from __future__ import annotations
-
 import functools
 import sys
 from pathlib import Path

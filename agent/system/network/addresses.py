@@ -1,7 +1,5 @@
 """Addresses of this host: those that a node advertises, and those at which local clients reach it."""
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import ipaddress
@@ -117,7 +115,7 @@ def resolve(addr: Addr) -> list[Addr]:
     """Resolves HOST:PORT to IP addresses, or to an empty list on failure. Does blocking I/O, so call it in a thread."""
     try:
         infos = socket.getaddrinfo(addr[0], addr[1], type=socket.SOCK_DGRAM)
-    except (socket.gaierror, UnicodeError):  # UnicodeError: the name is invalid
+    except socket.gaierror, UnicodeError:  # UnicodeError: the name is invalid
         logger.debug("a name lookup failed")
         return []
     return list(dict.fromkeys((info[4][0], info[4][1]) for info in infos))  # type: ignore[misc]

@@ -1,7 +1,5 @@
 """Restricts a node to the interface or network in its `bind` setting, such as `tailscale0` or `100.64.0.0/10`."""
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 import socket

@@ -4,8 +4,6 @@ Small devices and home-made scripts send heads that curl accepts and h11 rejects
 here, and h11 only encodes the request and decodes the body.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from http import HTTPStatus

@@ -1,7 +1,5 @@
 """Lists the addresses of this host's network interfaces, and detects their changes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ipaddress
@@ -11,12 +9,14 @@ import socket
 import subprocess
 from collections.abc import Iterator
 
+lazy import ifaddr
+
 from agent.system.runtime import activity
 
 logger = logging.getLogger(__name__)
 
-Address = ipaddress.IPv4Address | ipaddress.IPv6Address
-Network = ipaddress.IPv4Interface | ipaddress.IPv6Interface
+type Address = ipaddress.IPv4Address | ipaddress.IPv6Address
+type Network = ipaddress.IPv4Interface | ipaddress.IPv6Interface
 
 IP_TIMEOUT_S = 5.0
 _IP_LINE = re.compile(r"^\d+: (\S+)\s+inet6? ([^\s/]+)(?: peer [^\s/]+)?/(\d+)", re.MULTILINE)
@@ -81,8 +81,6 @@ def interface_networks() -> list[tuple[str, Network]]:
 
 
 def _networks_from_ifaddr() -> Iterator[tuple[str, Network]]:
-    import ifaddr  # late: most commands list no addresses
-
     for adapter in ifaddr.get_adapters():
         for entry in adapter.ips:
             # An IPv6 address comes with its flow info and scope id.

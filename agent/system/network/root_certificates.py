@@ -1,13 +1,13 @@
 """Locates the host's TLS root certificates. Mozilla's bundle is the fallback for minimal hosts that have none."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re
 import ssl
 from pathlib import Path
 from typing import Any, NamedTuple
+
+lazy import certifi
 
 SYSTEM_FILES = (
     "/etc/ssl/certs/ca-certificates.crt",
@@ -60,8 +60,6 @@ def _system_bundle() -> str | None:
 
 
 def _mozilla_bundle() -> str:
-    import certifi  # Apprise and requests both require it; late, because an agent seldom needs it
-
     return certifi.where()
 
 

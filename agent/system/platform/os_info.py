@@ -1,7 +1,5 @@
 """System information of this host: hostname, operating system and uptime."""
 
-from __future__ import annotations
-
 import logging
 import os
 import re
@@ -44,7 +42,7 @@ def timezone_name() -> str:
         if name == LOCAL_TIME:
             is_link = Path(name).is_symlink()
             name = str(Path(name).readlink()) if is_link else Path("/etc/timezone").read_text("ascii").strip()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return ""
     return os_text(re.sub(r".*zoneinfo/(posix/|right/)?", "", name))[:64]
 

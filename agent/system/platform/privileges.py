@@ -1,7 +1,5 @@
 """Detects an agent that is confined to a sandbox or container, and words the advice on granting it more access."""
 
-from __future__ import annotations
-
 import functools
 import grp
 import os

@@ -3,8 +3,6 @@
 `timeout`, `sudo` and `setsid` all start their child in a new group or session, which a signal to the group misses.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import signal

@@ -1,7 +1,5 @@
 """Waits for file descriptors outside the event loop."""
 
-from __future__ import annotations
-
 import select
 from collections.abc import Iterable
 

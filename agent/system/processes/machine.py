@@ -4,17 +4,13 @@
 subclass of `Machine` for the whole process, before any component is created.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable
 from pathlib import Path
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from agent.system.processes.program import Program
-    from discovery.host_facts import HostFacts
-    from discovery.member import Vitals
+lazy from agent.system.processes.program import Program
+lazy from discovery.host_facts import HostFacts
+lazy from discovery.member import Vitals
 
 
 class Machine:

@@ -4,8 +4,6 @@ Portable Python builds are compiled against old headers, and some omit the funct
 lacks the system calls. There a pipe replaces the pidfd, and a thread closes the pipe when the process exits.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import select
@@ -13,6 +11,7 @@ import signal
 import threading
 from pathlib import Path
 from typing import Any
+lazy import ctypes
 
 # These system call numbers are the same on every architecture.
 PIDFD_SEND_SIGNAL = 424
@@ -48,8 +47,6 @@ def _works() -> bool:
 
 
 def _add_system_calls() -> None:
-    import ctypes
-
     syscall = ctypes.CDLL(None, use_errno=True).syscall
 
     def call(*numbers: int) -> int:

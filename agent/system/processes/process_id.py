@@ -5,8 +5,6 @@ process table is the last resort: when an earlier agent left no readable record 
 process groups of such daemons on kernels before 6.9.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os
@@ -90,7 +88,7 @@ def stat_of(pid: int) -> Stat | None:
         # The process name may contain any character, so the fields are counted from the last `)`.
         fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
         return Stat(fields[0].decode(), int(fields[1]), int(fields[2]), int(fields[3]), int(fields[19]))
-    except (OSError, IndexError, ValueError):
+    except OSError, IndexError, ValueError:
         return None
 
 
@@ -245,7 +243,7 @@ def _read_environ(pid: int) -> bytes:
             flags = int(fields[6])
             env_start = int(fields[47])
             env_end = int(fields[48])
-        except (OSError, IndexError, ValueError):
+        except OSError, IndexError, ValueError:
             return b""
 
         is_dead = fields[0] in b"ZX"

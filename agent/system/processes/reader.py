@@ -3,8 +3,6 @@
 The agent never imports the function's module. `reader_main` is the entry point of the subprocess.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os
@@ -12,7 +10,7 @@ import sys
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Generic, Literal, TypeVar, cast
+from typing import Literal, cast
 
 import msgspec
 
@@ -25,10 +23,8 @@ from discovery.text import error_text
 
 logger = logging.getLogger(__name__)
 
-Request = TypeVar("Request")
-Response = TypeVar("Response")
-Cause = Literal["start", "timeout", "error", "killed", "answer"]
-RunResult = tuple[ProcessEnd, str]
+type Cause = Literal["start", "timeout", "error", "killed", "answer"]
+type RunResult = tuple[ProcessEnd, str]
 
 RESPONSE_MAX_BYTES = 8 << 20
 SCOPE_WAIT_S = 3.0
@@ -44,7 +40,7 @@ class ReaderFailed(Exception):
 
 
 @dataclass(frozen=True)
-class Reader(Generic[Request, Response]):
+class Reader[Request, Response]:
     """Declares a blocking function that runs in a subprocess. Its request and response are passed as JSON."""
 
     function: str

@@ -4,8 +4,6 @@ The request is read from stdin. The last line of output is the response, or the 
 byte is written to the descriptor FD to confirm the start.
 """
 
-from __future__ import annotations
-
 import contextlib
 import importlib
 import os
@@ -16,8 +14,10 @@ import typing
 from pathlib import Path
 
 import msgspec
+lazy import psutil
 
 from discovery.text import error_text
+lazy from agent.text.stack_trace import frame_lines
 
 _BUGS = (ArithmeticError, AssertionError, AttributeError, LookupError, NameError, TypeError)
 """Exceptions that no reader raises on purpose. Their stack frames are printed before the error."""
@@ -40,8 +40,6 @@ def main(function: str, timeout_s: str, priority: str = "", started_fd: str = ""
             status = 0
         except Exception as error:
             if isinstance(error, _BUGS):
-                from agent.text.stack_trace import frame_lines  # late: most readers don't fail
-
                 output.write("\n".join(["", *frame_lines(error)]).encode(errors="replace"))
             message = error_text(f"{type(error).__name__}: {error}")
             line = " ".join(message.split()).encode()
@@ -63,8 +61,6 @@ def _call_function(function: str, is_idle: bool) -> bytes:
 
 def _lower_priority() -> None:
     """Gives this process the lowest CPU and I/O priority, and makes it a preferred victim of the OOM killer."""
-    import psutil  # imported lazily, because only heavy readers need it
-
     with contextlib.suppress(OSError):
         os.setpriority(os.PRIO_PROCESS, 0, 19)
     with contextlib.suppress(OSError, psutil.Error):

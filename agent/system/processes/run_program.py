@@ -4,8 +4,6 @@ A start blocks until the child has changed its directory and executed the progra
 mount, so every start goes through `call_on_path`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import fcntl
@@ -13,7 +11,6 @@ import logging
 import os
 import signal
 import subprocess
-import sys
 from collections.abc import AsyncIterator, Sequence
 from functools import partial
 from typing import NamedTuple
@@ -30,10 +27,6 @@ OUTPUT_MAX_BYTES = 64 * 1024
 """Default limit on a program's captured output. The end of the output is kept."""
 START_ERRORS = (OSError, ValueError, subprocess.SubprocessError)
 """The exceptions raised when a program can't be started. OSError includes PathHangs."""
-
-if sys.version_info < (3, 11, 5):
-    # These versions keep the interpreter's lock during vfork, so a child that hangs would stop all threads.
-    subprocess._USE_VFORK = False  # type: ignore[misc]
 
 
 class Child(NamedTuple):

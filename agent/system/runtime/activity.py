@@ -3,8 +3,6 @@
 The owner of each descriptor still reads it. An agent stays awake for a while after any activity (`agent.node.idle_mode`).
 """
 
-from __future__ import annotations
-
 import functools
 import os
 import select

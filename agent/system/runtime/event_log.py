@@ -5,8 +5,6 @@ present, and null if they don't apply. A slow subscriber or a stalled reader of 
 that they miss are counted and reported.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading
@@ -21,6 +19,7 @@ import msgspec
 from agent.system.runtime.event import Event as Event
 from agent.system.runtime.event import blank_event
 from discovery.text import clean
+lazy from discovery.identity import id_text
 
 RING_EVENTS = 4096
 BACKLOG_EVENTS = 1024
@@ -70,8 +69,6 @@ class EventLog:
         ring: int = RING_EVENTS,
         mask: Callable[[Event], Event] = lambda event: event.copy(),
     ) -> None:
-        from discovery.identity import id_text  # loads cryptography, which the SDK doesn't need
-
         self._name = name
         self._id = id_text(node)
         self._mesh = mesh
@@ -276,7 +273,7 @@ class LineWriter:
             try:
                 stream.write(chunk)
                 stream.flush()
-            except (OSError, ValueError):
+            except OSError, ValueError:
                 with self._condition:
                     self._is_broken = True
                     self._lines.clear()

@@ -1,7 +1,5 @@
 """Keeps this process's memory use low. The allocator calls need glibc, and are skipped with other C libraries."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import gc

@@ -1,11 +1,13 @@
 """Configures standard `logging` for Quarterdeck's own packages. Loggers of libraries stay off: they may log secrets."""
 
-from __future__ import annotations
-
 import functools
 import logging
 import sys
 from typing import Any, TextIO
+
+lazy from agent.text.masking import mask_message
+lazy from agent.text.stack_trace import stack_trace
+lazy from discovery.text import clean
 
 PACKAGES = ("agent", "discovery", "tui")
 
@@ -16,11 +18,6 @@ class MaskingFormatter(logging.Formatter):
     """Formats a record as one masked line, followed by its stack trace if the record has an exception."""
 
     def format(self, record: logging.LogRecord) -> str:
-        # Late: only `qd -v` needs these modules.
-        from agent.text.masking import mask_message
-        from agent.text.stack_trace import stack_trace
-        from discovery.text import clean
-
         clock = f"{self.formatTime(record, '%H:%M:%S')}.{int(record.msecs):03d}"
         message = clean(mask_message(message_of(record)))
         lines = [f"{clock} {record.levelname.lower()} {record.name}: {message}"]
@@ -37,7 +34,7 @@ def message_of(record: logging.LogRecord) -> str:
     """
     try:
         return record.getMessage()
-    except (TypeError, ValueError, KeyError):
+    except TypeError, ValueError, KeyError:
         return str(record.msg)
 
 

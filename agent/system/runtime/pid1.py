@@ -4,8 +4,6 @@ If the agent reaped orphans itself, it could consume exit statuses that its own 
 `wait` in a loop, and the agent runs in a child.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 

@@ -4,8 +4,6 @@ The watchdog messages come from the event loop, so the manager restarts an agent
 restart. They don't inherit this socket, but get their own from `agent.programs.supervisor.notify_socket`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

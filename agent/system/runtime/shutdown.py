@@ -1,7 +1,5 @@
 """Lets any component request that the node shut down, or restart for an update."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import NamedTuple
 

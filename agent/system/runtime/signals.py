@@ -4,8 +4,6 @@ Children would inherit an ignored signal too, so a daemon might never receive it
 no-op handler instead, because exec resets a handled signal to its default action.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections.abc import Callable

@@ -5,21 +5,17 @@ event loop's exception handler, like errors in timers and unawaited tasks. In an
 `agent.node.component_failures.ComponentFailures`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from functools import partial
-from typing import Any, ParamSpec
+from typing import Any
 
 from agent.text.masking import mask_message
 from discovery.backoff import Backoff
 from discovery.errors import QuarterdeckError
 from discovery.text import clean
-
-P = ParamSpec("P")
 
 RESTART_BACKOFF_S = Backoff(1.0, 300.0)
 HEALTHY_S = 900.0
@@ -60,17 +56,13 @@ def next_pause_s(last_pause_s: float, ran_s: float) -> float:
 
 async def run_with_restarts(component: str, work: Callable[[], Awaitable[object]]) -> None:
     """Runs `work()` until it returns normally. Each error is reported, and followed by a restart with backoff."""
-
-    async def attempt() -> None:
-        await work()
-
     supervisor = asyncio.current_task()
     pause_s = 0.0
     while True:
         started_at = time.monotonic()
         try:
-            # A task of its own, because a TaskGroup that failed leaves its task marked as cancelled before Python 3.13.
-            return await asyncio.create_task(attempt(), name=component)
+            await work()
+            return
         except (Exception, asyncio.CancelledError) as error:
             if supervisor is not None and supervisor.cancelling():
                 raise
@@ -118,7 +110,7 @@ class Tasks:
             return
         self.keep_running(work)
 
-    def guard(self, callback: Callable[P, object]) -> Callable[P, None]:
+    def guard[**P](self, callback: Callable[P, object]) -> Callable[P, None]:
         """Wraps a callback so that its errors are reported instead of raised. A failed call is not retried."""
 
         def guarded(*args: P.args, **kwargs: P.kwargs) -> None:
@@ -127,7 +119,7 @@ class Tasks:
 
         return guarded
 
-    def retrying(self, callback: Callable[P, object]) -> Callable[P, None]:
+    def retrying[**P](self, callback: Callable[P, object]) -> Callable[P, None]:
         """Wraps a callback so that its errors are reported, and the latest call is retried until it succeeds.
 
         Use this for a component's startup, and for updates that supersede all earlier updates.

@@ -6,8 +6,6 @@ A node is *idle* while its mesh is stable, and *quiet* if nothing has happened o
 decides both.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

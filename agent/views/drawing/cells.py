@@ -1,7 +1,5 @@
 """Colours and formats the values that several views show: loads, counts and pending reboots."""
 
-from __future__ import annotations
-
 from agent.text import formatting
 from agent.views.drawing.spans import Line
 

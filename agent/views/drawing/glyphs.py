@@ -1,7 +1,5 @@
 """Defines the console's icons and drawing characters, with an ASCII set for terminals that draw them double-width."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import lru_cache
 

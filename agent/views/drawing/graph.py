@@ -3,24 +3,20 @@
 Times without data are drawn as gaps, never as zeros.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
 
 from agent.protocol.host_metrics import HOST_METRICS, HostMetric
 from agent.text.formatting import finite_number, list_of, load_share, metric_text, share
 from agent.text.safe_text import width
 from agent.views.drawing.glyphs import UNICODE, Glyphs
 from agent.views.drawing.spans import Line
+lazy from agent.protocol.api.history import LoadSeries
 
-if TYPE_CHECKING:
-    from agent.protocol.api.history import LoadSeries
-
-Style = Literal["braille", "blocks", "ascii"]
-Share = float | None
+type Style = Literal["braille", "blocks", "ascii"]
+type Share = float | None
 
 LABEL_CELLS = 5
 """Width of the scale at the left, including its line."""

@@ -4,20 +4,15 @@ A screen reader reads cells without their headings, so each sentence starts with
 value.
 """
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING
 
 from agent.text.formatting import UNKNOWN
 from agent.views.drawing.glyphs import STATES, UNICODE, UNSEEN
 from discovery.wording import counted
-
-if TYPE_CHECKING:
-    from agent.protocol.lists.nodes import ListedNode
+lazy from agent.protocol.lists.nodes import ListedNode
 
 COLUMN_WORDS = {
     "mem": "memory",

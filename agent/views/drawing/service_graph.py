@@ -1,7 +1,5 @@
 """Scales and draws the CPU and memory history of one service. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from operator import attrgetter
 from typing import NamedTuple

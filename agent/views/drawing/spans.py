@@ -1,14 +1,12 @@
 """Helpers for styled text. A line is a list of (text, colour role) spans, and the console's theme maps roles to colours."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 from agent.text.safe_text import head, width
 
-Span = tuple[str, str]
+type Span = tuple[str, str]
 """(text, role). A role is a name in `tui.console.widgets.theme`: a state, `text`, `dim`, `accent`, `warn`, …"""
-Line = list[Span]
+type Line = list[Span]
 
 
 def line_text(line: Iterable[Span]) -> str:

@@ -1,7 +1,5 @@
 """Defines the columns of the events view."""
 
-from __future__ import annotations
-
 from agent.text.safe_text import elide, shorten_reason, width
 from agent.views.drawing.glyphs import Glyphs
 from agent.views.drawing.spans import Line

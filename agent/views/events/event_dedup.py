@@ -1,15 +1,10 @@
 """Removes duplicate events and log lines after a reconnection, because every new stream replays the latest ones."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections import Counter, deque
-from typing import TYPE_CHECKING
 
 from agent.text.formatting import finite_number
-
-if TYPE_CHECKING:
-    from agent.protocol.api.events import Event
+lazy from agent.protocol.api.events import Event
 
 REMEMBERED_MAX = 10_000
 SAME_EVENT_MS = 10_000

@@ -1,11 +1,8 @@
 """The rows of the events view, and a buffer of the fleet's latest events."""
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING
 
 from agent.protocol.ops.message import VERBS
 from agent.text.formatting import finite_number
@@ -15,9 +12,7 @@ from agent.views.events.event_text import event_sentence, remaining_problem
 from agent.views.events.node_causes import causes_in_reason, only_busy, plain_reason
 from discovery.lifecycle import THERE_BEFORE
 from discovery.text import clean
-
-if TYPE_CHECKING:
-    from agent.protocol.api.events import Event
+lazy from agent.protocol.api.events import Event
 
 logger = logging.getLogger(__name__)
 

@@ -3,8 +3,6 @@
 An unknown kind of event, which a newer agent may send, is described by the kind's own name.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from agent.protocol.ops.message import VERBS

@@ -3,12 +3,12 @@
 Log lines are untrusted: control characters are removed, nothing is treated as markup, and long lines are truncated.
 """
 
-from __future__ import annotations
+from __future__ import annotations  # noqa: TID251
 
 from bisect import insort
 from collections import Counter
 from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING, TypeGuard
+from typing import TypeGuard
 
 import msgspec
 
@@ -24,9 +24,7 @@ from agent.views.filters.locator import Locator, Term, split_values
 from agent.views.tables.table import CellContext, Column, hidden_column, time_column
 from agent.views.tables.view_spec import ViewSpec
 from discovery.text import clean
-
-if TYPE_CHECKING:
-    from agent.protocol.api.events import Event
+lazy from agent.protocol.api.events import Event
 
 LINES_MAX = 5_000
 """Number of lines kept, of all sources together. The oldest are dropped."""

@@ -1,16 +1,11 @@
 """Reads the structured causes of a node's state, such as high CPU load or a crashing daemon, from its row."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection
-from typing import TYPE_CHECKING
 
 from discovery.lifecycle import BUSY_CODES, Cause, CauseCode
 from discovery.text import clean
-
-if TYPE_CHECKING:
-    from agent.protocol.lists.nodes import ListedNode
+lazy from agent.protocol.lists.nodes import ListedNode
 
 DAEMON_CODES = frozenset({CauseCode.DAEMON_DOWN, CauseCode.DAEMON_UNHEALTHY})
 MARK_CODES = frozenset({CauseCode.CLOCK, CauseCode.SERVICE, CauseCode.FILE_SYSTEM, CauseCode.HARDWARE})

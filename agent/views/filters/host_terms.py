@@ -1,7 +1,5 @@
 """Recognises the filter terms that select hosts."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from agent.views.filters.locator import Field, Locator, Schema, Term, split_values

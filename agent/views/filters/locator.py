@@ -7,19 +7,17 @@ negates the next one. A comma before a condition is the same as a space. `sort:`
 selects a mesh. `cpu > 80` equals `cpu>80` if the view has that column. A syntax error gives its position.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace
-from typing import Any, Literal, Protocol, TypeVar
+from typing import Any, Literal, Protocol
 
 import msgspec
 
 from agent.protocol.lists.listing import ROWS_PER_NODE, Query
 
-Kind = Literal["text", "word", "number", "share", "duration", "flag", "nested"]
+type Kind = Literal["text", "word", "number", "share", "duration", "flag", "nested"]
 """The type of a column's values. Filters match a `word` by prefix, and a `text` by substring.
 
 Users enter a `share` in percent, and a `duration` as `30s`, `5m` or `2d`. A `number` may have a suffix such as K,
@@ -27,9 +25,8 @@ MB or GiB.
 """
 NUMERIC_KINDS = ("number", "share", "duration")
 HOST_COLUMNS = ("kind", "node")
-Value = str | float | bool | None
-Op = Literal[">", ">=", "<", "<=", "="]
-T = TypeVar("T")
+type Value = str | float | bool | None
+type Op = Literal[">", ">=", "<", "<=", "="]
 
 
 class LocatorError(ValueError):
@@ -63,7 +60,7 @@ class Host(Protocol):
     def tags(self) -> Mapping[str, str]: ...
 
 
-FindHost = Callable[[str], Host | None]
+type FindHost = Callable[[str], Host | None]
 """Returns the host with an id, or None if it is unknown."""
 
 
@@ -127,8 +124,8 @@ class Field(msgspec.Struct, frozen=True):
     """Returns a custom sort value for a row, such as the severity of its state. Lower values come first."""
 
 
-Schema = Mapping[str, Field]
-Predicate = Callable[[T, float], bool]
+type Schema = Mapping[str, Field]
+type Predicate[T] = Callable[[T, float], bool]
 
 _IDENT = re.compile(r"[A-Za-z_][A-Za-z0-9_.-]*")
 _TAG_KEY = re.compile(r'[^\s=:<>,"]+')

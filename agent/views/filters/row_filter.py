@@ -1,11 +1,10 @@
 """Compiles the conditions of a locator into a test for rows, and validates them against a view's columns."""
 
-from __future__ import annotations
-
 import operator
 import re
 from collections.abc import Callable, Collection, Mapping
-from typing import Any, TypeVar
+from typing import Any
+lazy from difflib import get_close_matches
 
 from agent.text.quantities import SUFFIXES, duration_ms, with_short_unit
 from agent.text.wildcards import matches_pattern
@@ -24,7 +23,6 @@ from agent.views.filters.locator import (
     split_values,
 )
 
-T = TypeVar("T")
 MILLISECOND_COLUMNS = frozenset({"took", "rtt"})
 """Columns whose plain numbers are milliseconds."""
 
@@ -38,14 +36,12 @@ def check_columns(locator: Locator, schema: Schema) -> None:
 
 
 def _unknown_column_message(column: str, schema: Schema) -> str:
-    from difflib import get_close_matches  # late: the agents that send alerts load this module
-
     similar = get_close_matches("node" if column == "host" else column, schema, 1)
     advice = f"did you mean {similar[0]}?" if similar else "quote it to search for the text"
     return f'no column "{column}"; {advice}'
 
 
-def compile_filter(
+def compile_filter[T](
     locator: Locator,
     schema: Schema,
     search: Callable[[T], str],
@@ -67,7 +63,7 @@ def compile_filter(
     return lambda item, now: all(test(item, now) for test in tests)
 
 
-def _compile(
+def _compile[T](
     term: Term,
     locator: Locator,
     schema: Schema,
@@ -83,7 +79,7 @@ def _compile(
     return lambda item, now: any(test(item, now) for test in tests) != term.negated
 
 
-def _alternatives(
+def _alternatives[T](
     term: Term,
     locator: Locator,
     schema: Schema,
@@ -116,7 +112,7 @@ def _hosts(item: object, locator: Locator) -> list[Host]:
     return [host for host in map(locator.find_host, host_ids(item)) if host is not None]
 
 
-def _tag_test(term: Term, locator: Locator, own_tags: Callable[[T], Mapping[str, str]]) -> Predicate[T]:
+def _tag_test[T](term: Term, locator: Locator, own_tags: Callable[[T], Mapping[str, str]]) -> Predicate[T]:
     # A tag's value may itself contain commas.
     patterns = {*split_values(term.value), ",".join(split_values(term.value))}
 
@@ -152,7 +148,7 @@ def _name_tests(term: Term, column: Field) -> list[Predicate[Any]]:
     return tests
 
 
-def _literal(
+def _literal[T](
     term: Term, schema: Schema, search: Callable[[T], str], tags: Callable[[T], Mapping[str, str]]
 ) -> Predicate[T]:
     """Compiles a filter term into a row predicate, without expanding patterns such as `web-*`.

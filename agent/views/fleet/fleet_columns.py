@@ -3,11 +3,9 @@
 To add one, follow "A fleet column" in CONTRIBUTING.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Literal, TypedDict
+from typing import Literal, TypedDict
 
 from agent.protocol.host_metrics import HOST_METRICS, HostMetric
 from agent.text import formatting
@@ -22,23 +20,23 @@ from agent.views.fleet.node_row import NodeRow, node_marks, node_rows
 from agent.views.tables.table import HIDDEN_FACT, CellContext, Column, hidden_column
 from agent.views.tables.view_spec import ViewSpec
 
-if TYPE_CHECKING:
-    NodeCell = Callable[[NodeRow, CellContext, int], Line]
-    Graphic = Literal[
-        "dimmed", "while_online", "meter", "state", "cpu_history", "failure_timeline", "services", "patches", "reboot",
-        "build",
-    ]  # fmt: skip
+type NodeCell = Callable[[NodeRow, CellContext, int], Line]
+type Graphic = Literal[
+    "dimmed", "while_online", "meter", "state", "cpu_history", "failure_timeline", "services", "patches", "reboot",
+    "build",
+]  # fmt: skip
 
-    class DashboardOptions(TypedDict, total=False):
-        """The fields of `Column` that can have a different value on the dashboard."""
 
-        title: str
-        widths: tuple[int, ...]
-        priority: int
-        grows: tuple[int, ...]
-        right: bool
-        needs: str
-        urgent: str
+class DashboardOptions(TypedDict, total=False):
+    """The fields of `Column` that can have a different value on the dashboard."""
+
+    title: str
+    widths: tuple[int, ...]
+    priority: int
+    grows: tuple[int, ...]
+    right: bool
+    needs: str
+    urgent: str
 
 
 FAR_MS = 20

@@ -1,11 +1,9 @@
 """Maintains a client's copy of the fleet state, from the frames of an agent's `watch` stream."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 
@@ -16,12 +14,10 @@ from agent.views.events.event_rows import EventRow, RecentEvents
 from agent.views.fleet.meshes import Meshes, MeshRow
 from agent.views.fleet.node_row import NodeRow
 from discovery.text import clean
-
-if TYPE_CHECKING:
-    from agent.protocol.api.lists import Row
-    from agent.protocol.api.nodes import AgentIdentity, NodeIdentity
-    from agent.protocol.api.watch import WatchFrame
-    from agent.protocol.lists.unconfirmed import ListedUnconfirmed
+lazy from agent.protocol.api.lists import Row
+lazy from agent.protocol.api.nodes import AgentIdentity, NodeIdentity
+lazy from agent.protocol.api.watch import WatchFrame
+lazy from agent.protocol.lists.unconfirmed import ListedUnconfirmed
 
 
 class FleetChange(msgspec.Struct):

@@ -1,7 +1,5 @@
 """Defines the columns of the meshes view."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from agent.text import formatting
@@ -13,7 +11,7 @@ from agent.views.fleet.meshes import MeshMark, MeshRow, mesh_rows
 from agent.views.tables.table import CellContext, Column, hidden_column, text_cell
 from agent.views.tables.view_spec import ViewSpec
 
-MeshCell = Callable[[MeshRow, CellContext, int], Line]
+type MeshCell = Callable[[MeshRow, CellContext, int], Line]
 
 
 def mesh_lead(row: MeshRow, glyphs: Glyphs) -> Line:

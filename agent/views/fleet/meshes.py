@@ -4,21 +4,16 @@ Countdowns and ages keep running on the local clock, so that a lease doesn't app
 lost.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING
 
 import msgspec
 
 from agent.protocol.lists.list_spec import Listed
 from agent.text import formatting
 from agent.views.drawing.glyphs import STATES, UNSEEN
-
-if TYPE_CHECKING:
-    from agent.protocol.api.meshes import MeshInfo
+lazy from agent.protocol.api.meshes import MeshInfo
 
 IMPOSTORS_MAX = 8
 MESHES_MAX = 1_000

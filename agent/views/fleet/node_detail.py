@@ -1,17 +1,11 @@
 """Explains a node's state in one line, such as why it is dead or how long its drain may still take."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from agent.text import formatting
 from agent.views.drawing.glyphs import UNSEEN
 from agent.views.events.node_causes import plain_reason
 from agent.views.fleet.node_row import NodeRow
 from discovery.wording import counted
-
-if TYPE_CHECKING:
-    from agent.views.fleet.meshes import MeshRow
+lazy from agent.views.fleet.meshes import MeshRow
 
 
 def node_detail(row: NodeRow, now: float, mesh: MeshRow | None = None) -> str:

@@ -4,10 +4,8 @@ Displayed ages include the time since the row arrived, so that data doesn't appe
 lost.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
 
 from agent.protocol.lists.list_spec import AnyRow
 from agent.protocol.lists.nodes import DeathEvidence, ListedNode
@@ -16,11 +14,9 @@ from agent.views.drawing.glyphs import PROBLEM, RANK, UNICODE, UNSEEN
 from agent.views.events.node_causes import causes_of, degrading_causes, only_busy
 from discovery.lifecycle import CauseCode
 from discovery.time_units import HOUR_MS
+lazy from agent.protocol.host_metrics import HostMetric
 
-if TYPE_CHECKING:
-    from agent.protocol.host_metrics import HostMetric
-
-NumberKey = Literal["cpu", "mem", "disk", "net_in_bytes_s", "net_out_bytes_s"]
+type NumberKey = Literal["cpu", "mem", "disk", "net_in_bytes_s", "net_out_bytes_s"]
 """Keys of the metrics that charts read by name."""
 HISTORY_SAMPLES = 60
 STALE_PERIODS = 3

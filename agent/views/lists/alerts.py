@@ -1,7 +1,5 @@
 """Lists the alerts of all visible meshes, firing ones first."""
 
-from __future__ import annotations
-
 from agent.protocol.lists.alerts import ALERTS, ListedAlert
 from agent.protocol.lists.list_spec import AnyRow
 from agent.text import formatting

@@ -1,7 +1,5 @@
 """Defines the audit view: every operation that a mesh recorded, including refused ones, with result and signature."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import cast

@@ -1,7 +1,5 @@
 """Defines the chains view: a mesh's replicated logs and stored files, with their replica counts and transfers."""
 
-from __future__ import annotations
-
 from agent.protocol.lists.chains import ADMIN_CHAIN, CHAINS, ListedChain, is_system_chain
 from agent.protocol.lists.list_spec import AnyRow, Listed
 from agent.protocol.unanswered import mesh_source

@@ -1,7 +1,5 @@
 """Defines the changes view: changes on all hosts, such as package upgrades, newest first."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Defines the checks view: a mesh's checks, problems first, each with a bar of its recent results."""
 
-from __future__ import annotations
-
 from itertools import groupby
 
 from agent.protocol.lists.checks import (

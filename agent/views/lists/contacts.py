@@ -1,13 +1,11 @@
 """Defines the contacts view: the destinations of a mesh's notifications."""
 
-from __future__ import annotations
-
 from agent.protocol.lists.contacts import CONTACTS, ListedContact
 from agent.text.safe_text import shorten_reason
 from agent.views.tables.list_view import Fields, ListRow, list_view, or_blank
 from agent.views.tables.view_spec import PolledView
 
-ContactRow = ListRow[ListedContact]
+type ContactRow = ListRow[ListedContact]
 
 field: Fields[ContactRow] = Fields(CONTACTS)
 COLUMNS = (

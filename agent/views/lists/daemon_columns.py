@@ -1,7 +1,5 @@
 """Defines the daemons view and its columns."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from agent.protocol.lists.daemons import DAEMONS, HEALTHS

@@ -1,7 +1,5 @@
 """The rows of the services view: the fleet's daemons, systemd units and containers."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 
 from agent.protocol.lists.daemons import DAEMONS, PAUSED_REASON, WAITING_STATES, AnyService

@@ -1,7 +1,5 @@
 """Defines the disks view: the file systems of all hosts, problems first and then the fullest."""
 
-from __future__ import annotations
-
 from agent.protocol.lists.disks import (
     DAMAGED,
     DISKS,

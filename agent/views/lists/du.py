@@ -1,7 +1,5 @@
 """Defines the disk usage view: the entries of a folder on a host, largest first."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from agent.protocol.lists.disks import DELETED, DU, FOLDER, ListedEntry

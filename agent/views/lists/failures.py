@@ -1,7 +1,5 @@
 """Lists the failures of all nodes, newest first."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 from agent.protocol.lists.failures import EVENT_SOURCES, FAILURES, ListedFailure

@@ -1,7 +1,5 @@
 """Defines the hardware view: the drives, RAID arrays, pools and sensors of all hosts, problems first."""
 
-from __future__ import annotations
-
 import re
 
 from agent.protocol.lists.hardware import HARDWARE, KINDS, STATES, ListedHardware

@@ -1,7 +1,5 @@
 """Defines the images view: the running containers of all hosts, those with a pending image first."""
 
-from __future__ import annotations
-
 from agent.protocol.lists.images import IMAGE_STATES, IMAGES, ListedImage
 from agent.protocol.lists.list_spec import AnyRow
 from agent.text import formatting

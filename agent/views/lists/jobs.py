@@ -1,7 +1,5 @@
 """Defines the jobs view: a mesh's jobs, newest first, with the progress of their hosts."""
 
-from __future__ import annotations
-
 from agent.protocol.lists.jobs import (
     JOBS,
     ListedJob,

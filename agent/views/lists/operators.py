@@ -1,7 +1,5 @@
 """Defines the operators view: the keys that are authorized for a mesh, followed by the revoked ones."""
 
-from __future__ import annotations
-
 from agent.protocol.lists.operators import ADDED, COPIED, MESH, OPERATORS, OWN, ListedOperator, Revocation
 from agent.text.formatting import date
 from agent.text.safe_text import elide
@@ -9,7 +7,7 @@ from agent.views.tables.list_view import Fields, ListRow, list_view
 from agent.views.tables.table import Column, text_cell, text_column
 from agent.views.tables.view_spec import PolledView
 
-OperatorRow = ListRow[ListedOperator]
+type OperatorRow = ListRow[ListedOperator]
 SOURCES = {
     MESH: "its copy of the list",
     OWN: "its own key",

@@ -1,14 +1,12 @@
 """Defines the orders view: commands that were queued for offline hosts, newest first."""
 
-from __future__ import annotations
-
 from agent.protocol.lists.orders import ORDERS, ListedOrder
 from agent.text.safe_text import shorten_reason
 from agent.views.tables.list_view import Fields, ListRow, States, list_view, or_blank
 from agent.views.tables.table import Column, text_cell
 from agent.views.tables.view_spec import PolledView
 
-OrderRow = ListRow[ListedOrder]
+type OrderRow = ListRow[ListedOrder]
 
 STATES = States(
     {"waiting": "joining", "done": "alive", "lapsed": "degraded", "withdrawn": "leaving"},

@@ -1,7 +1,5 @@
 """Lists the pending upgrades of all hosts, those with security fixes first."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from agent.protocol.lists.list_spec import AnyRow

@@ -1,7 +1,5 @@
 """Distinguishes the operating system's own systemd units from the services that an administrator installed."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 
 from agent.protocol.noisy_units import NOISY_UNITS, matches_any

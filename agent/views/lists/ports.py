@@ -1,12 +1,10 @@
 """Lists the listening ports of all hosts."""
 
-from __future__ import annotations
-
 from agent.protocol.lists.host_details import PORTS, ListedPort
 from agent.views.tables.list_view import Fields, ListRow, list_view, or_blank
 from agent.views.tables.view_spec import PolledView
 
-PortRow = ListRow[ListedPort]
+type PortRow = ListRow[ListedPort]
 
 field: Fields[PortRow] = Fields(PORTS)
 VIEW: PolledView[PortRow] = list_view(

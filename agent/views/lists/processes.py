@@ -1,13 +1,11 @@
 """Lists the busiest processes of all hosts."""
 
-from __future__ import annotations
-
 from agent.protocol.lists.processes import PROCESSES, ListedProcess
 from agent.text.safe_text import elide, shorten, width
 from agent.views.tables.list_view import Fields, ListRow, list_view
 from agent.views.tables.view_spec import PolledView
 
-ProcessRow = ListRow[ListedProcess]
+type ProcessRow = ListRow[ListedProcess]
 
 COMMAND_CELLS = 100
 """Wide enough to show the script after a long path of its interpreter, as for a deployed agent."""

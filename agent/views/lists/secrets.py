@@ -1,12 +1,10 @@
 """Lists the secrets of a mesh by name."""
 
-from __future__ import annotations
-
 from agent.protocol.lists.secrets import SECRETS, ListedSecret
 from agent.views.tables.list_view import Fields, ListRow, list_view
 from agent.views.tables.view_spec import PolledView
 
-SecretRow = ListRow[ListedSecret]
+type SecretRow = ListRow[ListedSecret]
 
 field: Fields[SecretRow] = Fields(SECRETS)
 COLUMNS = (field("name", priority=0, role="name"), field("by", priority=1), field("at_ms", "SET", priority=1))

@@ -1,7 +1,5 @@
 """Defines the table that `qd services` prints."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from agent.protocol.lists.services import KINDS, SERVICES, STATES, ListedService, deduplicate_services
@@ -11,7 +9,7 @@ from agent.views.tables.list_view import Fields, ListRow, list_view, or_blank
 from agent.views.tables.table import text_cell, text_column
 from agent.views.tables.view_spec import PolledView
 
-ServiceRow = ListRow[ListedService]
+type ServiceRow = ListRow[ListedService]
 
 SIGNS = {
     "failed": "✕",

@@ -1,14 +1,12 @@
 """Lists the specs that were applied, newest first."""
 
-from __future__ import annotations
-
 from agent.protocol.lists.specs import SPECS, ListedSpec
 from agent.text.safe_text import shorten
 from agent.views.tables.list_view import Fields, ListRow, list_view, or_blank
 from agent.views.tables.table import text_column
 from agent.views.tables.view_spec import PolledView
 
-SpecRow = ListRow[ListedSpec]
+type SpecRow = ListRow[ListedSpec]
 
 
 def _state(row: SpecRow) -> str:

@@ -1,7 +1,5 @@
 """Lists the systemd timers and cron jobs of all hosts: failed ones first, then by their next run."""
 
-from __future__ import annotations
-
 import math
 from functools import partial
 
@@ -14,7 +12,7 @@ from agent.views.tables.table import CellContext, text_column
 from agent.views.tables.view_spec import PolledView
 from discovery.time_units import MINUTE_MS
 
-TimerRow = ListRow[ListedTimer]
+type TimerRow = ListRow[ListedTimer]
 
 RESULT_ROLES = {"failed": "error", "running": "info"}
 

@@ -3,14 +3,12 @@
 Those that used to work are listed first.
 """
 
-from __future__ import annotations
-
 from agent.protocol.lists.unwatched import UNWATCHED, ListedUnwatched
 from agent.text.safe_text import shorten_reason
 from agent.views.tables.list_view import Fields, ListRow, list_view
 from agent.views.tables.view_spec import PolledView
 
-UnwatchedRow = ListRow[ListedUnwatched]
+type UnwatchedRow = ListRow[ListedUnwatched]
 
 field: Fields[UnwatchedRow] = Fields(UNWATCHED)
 VIEW: PolledView[UnwatchedRow] = list_view(

@@ -1,7 +1,5 @@
 """Collects the problems of the whole fleet, worst first, and merges similar problems into one line."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -61,7 +59,7 @@ class AffectedObject(NamedTuple):
         return subject_on_node(self.subject, self.node)
 
 
-_Finding = tuple[Problem, AffectedObject]
+type _Finding = tuple[Problem, AffectedObject]
 
 
 @dataclass(frozen=True)

@@ -1,7 +1,5 @@
 """Formats a problem of the fleet as a sentence, or as a few words."""
 
-from __future__ import annotations
-
 from agent.text import formatting
 from agent.text.safe_text import elide, shorten_reason, width
 from agent.views.drawing.spans import Line, line_width

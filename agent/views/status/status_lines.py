@@ -1,7 +1,5 @@
 """Formats the status texts around a view, and the notices about fleet-wide problems."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from itertools import takewhile

@@ -1,7 +1,5 @@
 """Evaluates and summarises the fleet's health, for `qd status` and scheduled reports."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 

@@ -1,18 +1,13 @@
 """Chooses which of a table's columns fit on the screen, and their positions and widths."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from typing import Generic, TypeVar
 
 from agent.views.tables.table import CellContext, Column
 
-T = TypeVar("T")
-
 
 @dataclass(frozen=True)
-class PlacedColumn(Generic[T]):
+class PlacedColumn[T]:
     """Holds a column with its position and width."""
 
     column: Column[T]
@@ -27,7 +22,7 @@ MINOR_PRIORITY = 7
 """Columns with this priority number or higher may be dropped in favour of wider gaps."""
 
 
-def layout(
+def layout[T](
     columns: Sequence[Column[T]],
     cells: int,
     context: CellContext,
@@ -73,7 +68,7 @@ def layout(
     return placed
 
 
-def _add_column(
+def _add_column[T](
     column: Column[T], candidates: Sequence[Column[T]], widths: dict[str, int], room: int, gap: int
 ) -> int:
     """Adds a column and the rest of its group to `widths`, if they fit in `room`. Returns the number of cells used."""
@@ -93,7 +88,7 @@ def _add_column(
     return 0
 
 
-def _widen_columns(
+def _widen_columns[T](
     columns: Sequence[Column[T]],
     priority: int,
     widths: dict[str, int],
@@ -117,7 +112,7 @@ def _widen_columns(
     return room
 
 
-def spaced_layout(
+def spaced_layout[T](
     columns: Sequence[Column[T]], cells: int, context: CellContext, sample: Sequence[T]
 ) -> list[PlacedColumn[T]]:
     """Like `layout`, but uses two-cell gaps on a wide screen, unless that would drop an important column."""

@@ -1,14 +1,12 @@
 """Generates the rows, columns and view of a list from its `ListSpec`."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, Generic, TypedDict, TypeVar, Unpack
+from typing import Any, TypedDict, Unpack
 
-from agent.protocol.lists.list_spec import NAME_FIELDS, AnyRow, FieldKind, ListField, ListSpec, R
+from agent.protocol.lists.list_spec import NAME_FIELDS, AnyRow, FieldKind, Listed, ListField, ListSpec
 from agent.protocol.lists.problem import Rank
 from agent.text import formatting
 from agent.text.safe_text import elide
@@ -31,10 +29,9 @@ AGES = ("age_ms", "since_ms")
 """Duration fields to which the time since the row's arrival is added."""
 UNDESCRIBED = ("node_id", "boot", "machine", "start_ticks", "host", "root")
 """Opaque identifiers and facts about the agent, which are left out of a row's description."""
-T = TypeVar("T", bound=ReportedRow)
 
 
-class ListRow(ReportedRow[R]):
+class ListRow[R: Listed = Any](ReportedRow[R]):
     """A generic row for any list, driven by the fields in the list's `ListSpec`."""
 
     __slots__ = ("at_ms", "name", "spec")
@@ -98,7 +95,7 @@ def text_of(field: ListField, row: ReportedRow, now: float) -> str:
 
 
 @dataclass(frozen=True)
-class Fields(Generic[T]):
+class Fields[T: ReportedRow]:
     """A factory that creates columns from the field declarations of one list."""
 
     spec: ListSpec
@@ -152,7 +149,7 @@ class Fields(Generic[T]):
         return hidden_column(key or column.key, column.kind, column.about, column.value)
 
 
-def or_blank(column: Column[T]) -> Column[T]:
+def or_blank[T: ReportedRow](column: Column[T]) -> Column[T]:
     """Returns a copy of the column whose empty values are left blank instead of showing a dash."""
     return replace(
         column,
@@ -188,7 +185,7 @@ class States:
         return line[:-1]
 
 
-class ViewOptions(TypedDict, Generic[T], total=False):
+class ViewOptions[T: ReportedRow](TypedDict, total=False):
     """The fields of `PolledView` that the caller of `list_view` may override."""
 
     values: Mapping[str, tuple[str, ...]]
@@ -207,7 +204,7 @@ class ViewOptions(TypedDict, Generic[T], total=False):
     searches_cells: bool
 
 
-def list_view(
+def list_view[T: ReportedRow](
     spec: ListSpec,
     *columns: Column[T],
     hidden: tuple[Column[T], ...] = (),
@@ -220,7 +217,7 @@ def list_view(
     the rows are of type `ListRow`.
     """
     columns, hidden = _complete_columns(spec, columns, hidden)
-    new_model: Callable[[], PolledRows[Any]] = model or (lambda: PolledRows(partial(ListRow, spec)))
+    new_model: Callable[[], PolledRows[Any]] = model or (lambda: PolledRows[Any](partial(ListRow, spec)))
 
     def facts(rows: list[T], me: str) -> frozenset[str]:
         names = mesh_facts(rows)
@@ -249,7 +246,7 @@ def list_view(
     return replace(view, **options)
 
 
-def _complete_columns(
+def _complete_columns[T: ReportedRow](
     spec: ListSpec, columns: tuple[Column[T], ...], hidden: tuple[Column[T], ...]
 ) -> tuple[tuple[Column[T], ...], tuple[Column[T], ...]]:
     """Returns (visible columns, hidden columns), extended so that every scalar field of the list has a column."""
@@ -281,6 +278,6 @@ def mesh_facts(rows: Sequence[ReportedRow]) -> set[str]:
     return {"meshes", "namesakes"} if has_namesakes else {"meshes"}
 
 
-def _has_content(column: Column[T], row: T) -> bool:
+def _has_content[T: ReportedRow](column: Column[T], row: T) -> bool:
     value = column.value(row, row.received)
     return bool(value) and (isinstance(value, str) or (value or 0) > 0)

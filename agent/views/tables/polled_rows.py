@@ -3,13 +3,11 @@
 The previous rows of an unresponsive node are retained for a minute.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
-from agent.protocol.lists.list_spec import AnyRow, Listed, ListSpec, R
+from agent.protocol.lists.list_spec import AnyRow, Listed, ListSpec
 from agent.protocol.lists.listing import CUT, PENDING, Listing
 from agent.protocol.lists.problem import Problem
 from agent.protocol.unanswered import mesh_source
@@ -22,7 +20,7 @@ from discovery.text import clean
 logger = logging.getLogger(__name__)
 
 
-PollResponse = Listing[Any] | Mapping[str, object]
+type PollResponse = Listing[Any] | Mapping[str, object]
 ROWS_MAX = 20_000
 """Maximum number of rows that the console shows from one response."""
 SILENT_MAX = 1_000
@@ -33,7 +31,7 @@ SILENT_RETENTION_S = 60.0
 """Time for which the rows of an unresponsive node are retained."""
 
 
-class ReportedRow(Generic[R]):
+class ReportedRow[R: Listed = Any]:
     """Base class for the rows of polled lists, such as disks or services.
 
     `fields` is the decoded row, and `data` the row as received. `received` is the local time at which the data was
@@ -131,10 +129,7 @@ class PolledRow(Protocol):
     def paragraph(self, now: float) -> str: ...
 
 
-T = TypeVar("T", bound=PolledRow)
-
-
-class PolledRows(Generic[T]):
+class PolledRows[T: PolledRow]:
     """The rows of a polled list, by id. `parse_row` converts each received row, and returns None to skip it."""
 
     def __init__(self, parse_row: Callable[[Any, float], T | None]) -> None:

@@ -1,12 +1,10 @@
 """The model of a table, independent of any screen: its columns, rows, cursor and marks."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import accumulate
-from typing import Any, Generic, TypedDict, TypeVar, Unpack
+from typing import Any, TypedDict, Unpack
 
 import msgspec
 
@@ -16,9 +14,6 @@ from agent.views.drawing.glyphs import UNICODE, Glyphs
 from agent.views.drawing.spans import Line, line_text
 from agent.views.filters.locator import Field, Kind, Locator, Predicate, Value, sort_key
 from agent.views.filters.row_filter import compile_filter
-
-T = TypeVar("T")
-
 
 UNLIMITED_CELLS = 4096
 """A column width at which no text is truncated."""
@@ -56,7 +51,7 @@ class CellContext(msgspec.Struct, frozen=True):
 
 
 @dataclass(frozen=True)
-class Column(Generic[T]):
+class Column[T]:
     """Describes one column: its cells, its values for filters and sorting, and its widths.
 
     `widths` are ascending: the first is the minimum, the others are used if there is room.
@@ -103,7 +98,7 @@ class Column(Generic[T]):
         return " ".join(line_text(self.cell(item, context, cells)).split())
 
 
-class ColumnOptions(TypedDict, Generic[T], total=False):
+class ColumnOptions[T](TypedDict, total=False):
     """The fields of `Column` that the caller of a column factory may override."""
 
     kind: Kind
@@ -118,12 +113,12 @@ class ColumnOptions(TypedDict, Generic[T], total=False):
     weight: Callable[[T], float] | None
 
 
-def hidden_column(key: str, kind: Kind, about: str, value: Callable[[T, float], Value]) -> Column[T]:
+def hidden_column[T](key: str, kind: Kind, about: str, value: Callable[[T, float], Value]) -> Column[T]:
     """Returns a column for filters and sorting that the table doesn't show."""
     return Column(key, "", kind, (1,), 99, lambda item, context, cells: [], value, about, needs=HIDDEN_FACT)
 
 
-def shown_column(column: Column[T]) -> Column[T]:
+def shown_column[T](column: Column[T]) -> Column[T]:
     """Gives a hidden column a title, widths and a cell, so that the user can add it to a table."""
     is_fixed_width = column.kind in ("number", "share", "duration", "flag")
 
@@ -151,7 +146,7 @@ def shown_column(column: Column[T]) -> Column[T]:
     )
 
 
-def select_columns(columns: Iterable[Column[T]], keys: Iterable[str]) -> list[Column[T]]:
+def select_columns[T](columns: Iterable[Column[T]], keys: Iterable[str]) -> list[Column[T]]:
     """Returns the columns with these keys, in this order and with decreasing importance. Unknown keys are skipped."""
     by_key = {column.key: column for column in columns}
     chosen = [by_key[key] for key in dict.fromkeys(keys) if key in by_key]
@@ -168,7 +163,7 @@ def select_columns(columns: Iterable[Column[T]], keys: Iterable[str]) -> list[Co
     ]
 
 
-def text_cell(
+def text_cell[T](
     get_text: Callable[[T], str], role: str = "text", cut: Callable[[str, int, str], str] = elide
 ) -> Callable[[T, CellContext, int], Line]:
     """Returns a cell renderer that shows `get_text(row)`, truncated by `cut`, or a dash if the text is empty."""
@@ -180,7 +175,7 @@ def text_cell(
     return cell
 
 
-def text_column(
+def text_column[T](
     key: str,
     title: str,
     widths: tuple[int, ...],
@@ -201,7 +196,7 @@ def text_column(
     return replace(column, **options)
 
 
-def time_column(
+def time_column[T](
     at_ms: Callable[[T], float | None], priority: int, about: str, role: str = "text"
 ) -> Column[T]:
     """Returns a TIME column, which widens to include the date if a row needs it."""
@@ -223,7 +218,7 @@ DATED_CELLS = len("12-24 15:20:07")
 
 
 @dataclass
-class Table(Generic[T]):
+class Table[T]:
     """A table's rows by id, filtered and sorted. The cursor and marks stay with their rows when the order changes."""
 
     columns: Sequence[Column[T]]

@@ -1,10 +1,8 @@
 """Declares `ViewSpec`, which defines a view's rows, columns and order independently of any screen."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 from agent.protocol.lists.list_spec import AnyRow, ListSpec
 from agent.views.drawing.spans import Line
@@ -32,12 +30,8 @@ class ViewRow(Protocol):
         """The row's searchable text, in lower case. A plain word in a filter, such as `nginx`, is looked up in it."""
 
 
-T = TypeVar("T", bound=ViewRow)
-P = TypeVar("P", bound=PolledRow)
-
-
 @dataclass(frozen=True, kw_only=True)
-class ViewSpec(Generic[T]):
+class ViewSpec[T: ViewRow]:
     """The definition of a view, shared by the console, `qd view`, list commands and alert rules."""
 
     name: str
@@ -133,7 +127,7 @@ class ViewSpec(Generic[T]):
 
 
 @dataclass(frozen=True, kw_only=True)
-class PolledView(ViewSpec[P]):
+class PolledView[P: PolledRow](ViewSpec[P]):
     """A view whose rows the console polls while the view is visible. `list_view` builds one from a `ListSpec`."""
 
     of: ListSpec | None = None
@@ -156,5 +150,5 @@ class PolledView(ViewSpec[P]):
     """The message that the list's CLI command prints if there are no rows."""
 
 
-AnyView = ViewSpec[Any]
+type AnyView = ViewSpec[Any]
 """A view that is chosen by name at run time. Its rows are only read through its columns."""

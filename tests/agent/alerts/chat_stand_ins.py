@@ -5,8 +5,6 @@
 and the text that the chat shows. Every name leads to the stand-in, and no other address is connected.
 """
 
-from __future__ import annotations
-
 import html
 import io
 import json

@@ -1,7 +1,5 @@
 """A mesh as its sender sees it, on virtual time: a test changes rows, and reads the messages that arrive."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from typing import Any

@@ -4,8 +4,6 @@ Reads a JSON list of notifications from stdin, as `agent.alerts.apprising` takes
 `[url, parameters, body, headers]` for each. This process can't open any connection.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import smtplib

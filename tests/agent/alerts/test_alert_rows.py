@@ -1,7 +1,5 @@
 """Tests what `qd alerts` tells about who was notified of an alert, and who acked or silenced it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

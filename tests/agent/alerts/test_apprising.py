@@ -1,7 +1,5 @@
 """Tests what Apprise's services get: one key for start and end of an incident, and text that stays as it is."""
 
-from __future__ import annotations
-
 import io
 import json
 import logging

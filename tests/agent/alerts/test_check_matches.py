@@ -1,7 +1,5 @@
 """Messages about checks, certificates and a line that is down."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """Messages about file systems, and alerts on the figures of a host."""
 
-from __future__ import annotations
-
 import os
 import tomllib
 from typing import Any

@@ -1,7 +1,5 @@
 """An end needs evidence, worse is news, and whatever holds a message back has a reason and an end."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

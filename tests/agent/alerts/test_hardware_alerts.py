@@ -1,7 +1,5 @@
 """Messages about failing hardware."""
 
-from __future__ import annotations
-
 from tests.agent.alerts.one_sender import Mesh, about
 
 

@@ -2,8 +2,6 @@
 
 After changing a text, run `make snapshots` and read the diff. Add a case for each new kind."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Nodes of a mesh as far as chains go: real files, links that are calls, and a net that can be cut."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable

@@ -1,7 +1,5 @@
 """Admin records as operators and nodes make them, for the tests of the chain rooms. Keys are the same at every run."""
 
-from __future__ import annotations
-
 from functools import cache
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Stores of feeds for the tests of them: opened, filled, and one brought up to another as replication does."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 from typing import Any

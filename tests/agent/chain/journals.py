@@ -1,7 +1,5 @@
 """A node's journal for tests of it: its keys and its op, its file behind its back, and a disk that fails."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import sqlite3

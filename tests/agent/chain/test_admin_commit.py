@@ -1,7 +1,5 @@
 """What is committed is on other nodes too, or said to be here only; what would be void is written nowhere."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Feeds that were altered or lost: no false record is believed, and what others hold is filled in again."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

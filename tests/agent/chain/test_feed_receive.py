@@ -1,7 +1,5 @@
 """Records that others give are taken only where their writer signed them."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -1,7 +1,5 @@
 """Stamps follow what was seen, and no clock follows one that is far ahead."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A journal that was altered, cut or replaced: the damage is named once, set aside, and the node goes on."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A journal on a disk that can't be written: what has to be sure is refused, and all else waits for room."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The format of a chain record: what is read back is what was written, and nothing else is believed."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Tests which spec is in force by the admin chain while one waits to be confirmed, whatever order the records come in."""
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 from typing import Any

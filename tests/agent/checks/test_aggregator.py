@@ -1,7 +1,5 @@
 """Tests of what an aggregator holds on to."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """The list of checks on a node that is no aggregator."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 

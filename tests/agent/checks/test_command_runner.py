@@ -1,7 +1,5 @@
 """Runs real programs and Debian's monitoring plug-ins as command checks."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import pwd

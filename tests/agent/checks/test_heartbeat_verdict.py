@@ -1,7 +1,5 @@
 """Tests the state of a heartbeat after reports, and as time passes."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from datetime import datetime
 from typing import Any

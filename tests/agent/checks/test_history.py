@@ -1,7 +1,5 @@
 """The past of a check: its summaries, its limits, its merge and its files."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from pathlib import Path

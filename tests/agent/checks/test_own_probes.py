@@ -1,7 +1,5 @@
 """The schedule of one host's probes, and the certificate that it reports. The simulation has its line."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Tests which nodes accept the reports that jobs send over HTTP."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import Mock
 

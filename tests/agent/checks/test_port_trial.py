@@ -1,7 +1,5 @@
 """Tests which check a port gets, and what its server receives for that."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import select

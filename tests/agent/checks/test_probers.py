@@ -1,7 +1,5 @@
 """Tests of the hosts that a check belongs to."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import pytest

@@ -1,7 +1,5 @@
 """A `tcp` check sees through the proxy with which a container engine publishes a port."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -1,7 +1,5 @@
 """Tests which ports of a host the checks of a spec cover."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 from typing import Any

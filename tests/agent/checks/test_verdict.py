@@ -1,7 +1,5 @@
 """The verdict on a check, for every mix of results."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.checks.reports import Probed

@@ -1,7 +1,5 @@
 """Tests of how `[[host]]` entries merge with a host's own settings, as `qd config` shows them."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import AsyncMock, Mock
 

@@ -1,7 +1,5 @@
 """Tests of what a node's folder hands over to its next process."""
 
-from __future__ import annotations
-
 import base64
 import os
 import signal

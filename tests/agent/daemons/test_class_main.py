@@ -1,7 +1,5 @@
 """Daemon classes (`entry_point`) run as programs of their own, under a supervisor."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

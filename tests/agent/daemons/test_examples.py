@@ -1,7 +1,5 @@
 """Tests of `examples/`: the daemons of `fleet.toml` run unchanged from any folder, and so do the programs beside it."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import tomllib

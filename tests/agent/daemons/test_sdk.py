@@ -1,7 +1,5 @@
 """Daemons in Python that run by `daemon_main`."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import subprocess

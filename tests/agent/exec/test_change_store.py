@@ -1,7 +1,5 @@
 """Tests that an unconfirmed copy leaves the host as it was, and keeps its hands off a file that others changed."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 from pathlib import Path

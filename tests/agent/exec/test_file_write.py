@@ -1,7 +1,5 @@
 """Copied files: complete and as signed, or not there at all."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

@@ -1,7 +1,5 @@
 """Remote commands: output, exit status, and what becomes of them when a client or the agent has gone."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -1,7 +1,5 @@
 """Tests which failures of services are blamed on a change, and which services its rollback starts."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Tests that a host undoes by itself what nobody confirms, also when its agent was restarted."""
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import hashlib

@@ -3,8 +3,6 @@
 `python -m tests.drills --machine --record` writes the files anew. Each step has only what has changed since the one before.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import json

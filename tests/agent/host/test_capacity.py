@@ -1,7 +1,5 @@
 """Capacity of a node: that of its host, or the limits of the control groups around it."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Control groups of both versions: limits, what is used of them, and whose share counts in a node's load."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Lines of other kernels and disks than the test machine has. test_recorded_storage.py has those of that."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.host.disk_lines import DiskLines

@@ -1,7 +1,5 @@
 """Unplanned reboots and kills, as a node notes them over its restarts."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Load of the host from files as the kernel writes them."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

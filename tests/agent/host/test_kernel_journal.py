@@ -1,7 +1,5 @@
 """Follows a real journald, which runs in its own namespaces and reads a FIFO as the kernel's log."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

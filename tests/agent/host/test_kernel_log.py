@@ -1,7 +1,5 @@
 """Tests which records of the kernel's log count as errors."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Kills for want of memory, in the kernel's log and in its counts."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

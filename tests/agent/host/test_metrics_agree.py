@@ -2,8 +2,6 @@
 
 The machine doesn't stand still. So each figure is read before and after the other program's, and may be compared again."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import pty

@@ -1,7 +1,5 @@
 """Each reader of the host gets odd bytes and odd times. What it returns can be stored and sent."""
 
-from __future__ import annotations
-
 import contextlib
 import grp
 import gzip

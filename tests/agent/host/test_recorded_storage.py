@@ -1,7 +1,5 @@
 """The verdicts on what Debian's kernels and programs showed while disks failed for real."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The processor's temperature, from folders like those of sysfs."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.host.temperature import ProcessorTemperature

@@ -1,7 +1,5 @@
 """Traffic from files as the kernel writes them."""
 
-from __future__ import annotations
-
 from itertools import count
 from pathlib import Path
 from types import SimpleNamespace

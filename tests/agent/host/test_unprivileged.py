@@ -1,7 +1,5 @@
 """Runs the host's readers as root, and then as a user whom the kernel really denies access."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

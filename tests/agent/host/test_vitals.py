@@ -1,7 +1,5 @@
 """Vitals: a first sample at once, honest nulls, and nothing that can hold the node up."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import threading

@@ -1,7 +1,5 @@
 """Stand-in for Docker with a registry behind it, for tests without root. The host tests use the real programs."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import threading

@@ -1,7 +1,5 @@
 """Tests which containers are checked, and how the errors of a registry are reported."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

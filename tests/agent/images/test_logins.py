@@ -1,7 +1,5 @@
 """Tests that each registry gets its own login, and no other."""
 
-from __future__ import annotations
-
 import base64
 import json
 import os

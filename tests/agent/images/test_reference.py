@@ -1,7 +1,5 @@
 """Tests the parsing of image references."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

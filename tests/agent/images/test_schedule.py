@@ -1,7 +1,5 @@
 """Tests when the daily check of images is due. tests/sim/test_image_histories.py plays whole weeks."""
 
-from __future__ import annotations
-
 from math import inf
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests the stored checks of tags, and the states that follow from them."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.images.running import RunningImage

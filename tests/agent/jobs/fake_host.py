@@ -1,7 +1,5 @@
 """A host with a real JobManager, whose commands, daemons and health gate are fakes that log each call."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import shutil

@@ -1,7 +1,5 @@
 """Three fake hosts that share their chains and a simulated clock. Nothing here starts a process or opens a connection."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace as Fake
 

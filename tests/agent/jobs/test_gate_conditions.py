@@ -1,7 +1,5 @@
 """Tests the conditions that a host must meet after its turn in a job."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

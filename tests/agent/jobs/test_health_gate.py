@@ -1,7 +1,5 @@
 """Tests the health gate on daemons, ports, checks and other hosts, and with sources that don't respond."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal
@@ -365,7 +363,7 @@ def systemd(monkeypatch):
     """Replaces the gate's readers of systemd. A unit is long-running unless it is named after another lifetime."""
 
     async def read_lifetimes(names):
-        return {name: name if name in get_args(Lifetime) else "long_running" for name in names}
+        return {name: name if name in get_args(Lifetime.__value__) else "long_running" for name in names}
 
     fake = SimpleNamespace(
         read_lifetimes=read_lifetimes,

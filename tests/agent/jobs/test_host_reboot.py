@@ -1,7 +1,5 @@
 """Tests when a host needs a reboot, and that only the service of a host may reboot it."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests which hosts of a job may begin, who coordinates it, and what its state is."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

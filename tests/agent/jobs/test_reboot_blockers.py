@@ -1,7 +1,5 @@
 """Tests which package managers a reboot waits for."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import fcntl

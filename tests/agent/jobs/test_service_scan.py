@@ -1,7 +1,5 @@
 """Tests which units and containers the health gate requires, against a fake systemd and a fake container engine."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from types import SimpleNamespace as Fake

@@ -1,7 +1,5 @@
 """How long a turn mutes its host, and when its job alerts."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.chain.admin.admin_state import Job

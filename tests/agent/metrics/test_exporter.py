@@ -1,7 +1,5 @@
 """Metrics in Prometheus' formats."""
 
-from __future__ import annotations
-
 import subprocess
 from typing import Any
 

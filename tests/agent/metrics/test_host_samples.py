@@ -1,7 +1,5 @@
 """Metrics of file systems and patches."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from agent.metrics.host_samples import host_samples

@@ -1,7 +1,5 @@
 """The server of `--metrics` answers bad requests, and keeps answering beside idle, slow and many clients."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import select

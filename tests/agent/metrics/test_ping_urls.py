@@ -1,7 +1,5 @@
 """The URLs of Healthchecks and Uptime Kuma are read as these two read them."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests what the page for phones shows, and how it looks in a browser."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Which lines of `authorized_operators` count as copied by an earlier version, and how the file is rewritten."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """Tests that the selectors of a spec from 0.7.0 keep selecting the same hosts."""
 
-from __future__ import annotations
-
 import tomllib
 
 import pytest

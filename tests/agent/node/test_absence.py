@@ -1,7 +1,5 @@
 """How long a node may be gone after its goodbye, before others count it as dead."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

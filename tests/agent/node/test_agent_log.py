@@ -1,7 +1,5 @@
 """Tests of which logged exceptions become failures, and of what the role `observe` sees of them."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 

@@ -1,7 +1,5 @@
 """Tests the command line of `qd-agent`."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pytest

@@ -1,7 +1,5 @@
 """Parts of a node are closed in the reverse order, and one that fails is reported and stops no other."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 

@@ -1,7 +1,5 @@
 """Tests of the socket over which users of a host look at the fleet: who may open it, and with which rights."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from pathlib import Path

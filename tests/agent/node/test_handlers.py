@@ -1,7 +1,5 @@
 """Tests the RPC handlers that are loaded at first use."""
 
-from __future__ import annotations
-
 from functools import cached_property
 from unittest.mock import MagicMock
 

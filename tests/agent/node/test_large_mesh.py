@@ -1,7 +1,5 @@
 """What one member's change costs a node does not depend on how many there are. Counted in calls: no clock could tell."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from pathlib import Path

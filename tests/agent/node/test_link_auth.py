@@ -1,7 +1,5 @@
 """Operators' links: opened by what a key may, and ended as soon as that is taken."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Callable

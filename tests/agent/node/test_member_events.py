@@ -1,7 +1,5 @@
 """What gossip says of others is told once, however often it says so."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

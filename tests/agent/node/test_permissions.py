@@ -3,8 +3,6 @@
 Both lists are taken from the code. What is new there and has no row here fails: somebody has to say who may.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import inspect
@@ -189,7 +187,7 @@ async def may_call(handler: Any, login: Login) -> bool:
                 await answer
     except Refused as error:
         return error.code not in ("login", "role")
-    except (QuarterdeckError, TimeoutError, StopAsyncIteration, AttributeError):
+    except QuarterdeckError, TimeoutError, StopAsyncIteration, AttributeError:
         return True
     return True
 

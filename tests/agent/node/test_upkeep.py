@@ -1,7 +1,5 @@
 """Tests which changes of its problems a node announces to the node that sends alerts, and what it deletes."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

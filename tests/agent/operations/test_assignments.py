@@ -1,7 +1,5 @@
 """Assignments of a node: the intents for its engine, by the spec, the resources and the view of the mesh."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Tests of a node's check of tag changes. tests/fleet/test_node_tags.py has those with real agents."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """A node is what operators made of it by the chain, also where its own disk has forgotten it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

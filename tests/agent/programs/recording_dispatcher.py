@@ -1,7 +1,5 @@
 """Dispatcher for tests of the engine: records the actions, and fails on request."""
 
-from __future__ import annotations
-
 from collections import deque
 
 from agent.programs.reconciler.actions import Action

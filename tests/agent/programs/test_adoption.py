@@ -1,7 +1,5 @@
 """systemd services over a real D-Bus with a fake manager: list, start, stop, refusals and adoption."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

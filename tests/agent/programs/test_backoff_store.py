@@ -1,7 +1,5 @@
 """Backoff of crashed daemons: stored, and restored by the node's next process."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of the runtime as an embedding program uses it: registered daemons, probes and publishing."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Executor and runtime: every action is carried out once, whatever a dispatcher does."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import warnings

@@ -1,7 +1,5 @@
 """Folders that a daemon probably writes to."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from agent.programs.full_disks import used_folders

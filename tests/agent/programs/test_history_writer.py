@@ -1,7 +1,5 @@
 """History writer: stores loads, daemon states and failures of a node once each."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from types import SimpleNamespace
 from typing import Any, cast

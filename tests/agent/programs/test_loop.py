@@ -1,7 +1,5 @@
 """The loop: one order of things at a tick, a bounded queue that loses nothing silently, no way to end it."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import textwrap

@@ -1,7 +1,5 @@
 """The loop around the whole engine: probes of any event, the scorer, controls, and what is recorded of them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from pathlib import Path

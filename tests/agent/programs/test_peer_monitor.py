@@ -1,7 +1,5 @@
 """Samples of peers: changed members at once, and all others before their last sample expires."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """A recorded run, replayed through the pure engine, gives the same moves, actions and snapshot."""
 
-from __future__ import annotations
-
 import errno
 import random
 from pathlib import Path

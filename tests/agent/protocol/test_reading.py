@@ -1,7 +1,5 @@
 """The last good answer of a source, and its failures."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.protocol.lists.listing import UnreadSource

@@ -3,8 +3,6 @@
 A new one fails here until it has an effect in `agent.protocol.restrictions`, or is listed below as having none.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from agent.protocol.ops.message import VERBS

@@ -1,7 +1,5 @@
 """The table of rights: the role that a login has on a host, and that the manual says what the table does."""
 
-from __future__ import annotations
-
 import re
 from types import SimpleNamespace
 from typing import Any

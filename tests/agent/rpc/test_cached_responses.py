@@ -1,7 +1,5 @@
 """Which hosts the sender of alerts has to ask again."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

@@ -1,7 +1,5 @@
 """Events that only their own node knows: each is collected once, and put down to the node that sent it."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 from typing import Any

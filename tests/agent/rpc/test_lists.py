@@ -1,7 +1,5 @@
 """Gathering a list from nodes that send odd rows, too many, or rows of another version."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 from typing import Any

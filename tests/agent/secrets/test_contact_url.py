@@ -1,7 +1,5 @@
 """Tests which URLs of contacts are refused before any service is asked."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.secrets.contact_url import login_hint, new_url_problem, url_problem

@@ -1,7 +1,5 @@
 """Tests that only the addressed node reads a value, and that its digest tells nothing about it."""
 
-from __future__ import annotations
-
 import hashlib
 import random
 

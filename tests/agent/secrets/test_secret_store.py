@@ -1,7 +1,5 @@
 """Tests which values a node keeps on its disk, and for how long."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Encoding of the daemons that stay on a node, for its member record."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

@@ -1,7 +1,5 @@
 """The rules that are in force for a spec and the contacts of its mesh."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.alerts.evaluate.matchers import RuleMatcher, can_never_fire

@@ -1,7 +1,5 @@
 """`[[check]]` in a spec: its defaults, its refusals with their lines, and its warnings."""
 
-from __future__ import annotations
-
 import subprocess
 
 import pytest

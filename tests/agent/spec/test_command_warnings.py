@@ -1,7 +1,5 @@
 """Tests of which commands `qd apply` warns."""
 
-from __future__ import annotations
-
 import shlex
 
 import pytest

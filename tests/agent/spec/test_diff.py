@@ -1,7 +1,5 @@
 """Differences between two specs, as text and as JSON."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

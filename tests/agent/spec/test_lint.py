@@ -1,7 +1,5 @@
 """What a valid spec most likely doesn't mean."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.spec.lint import lint_spec

@@ -1,7 +1,5 @@
 """Tests how long a daemon of a drained node waits for its new copy."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Spec files: what is read, and that everything else is one line which says where and what to do."""
 
-from __future__ import annotations
-
 import re
 import string
 

@@ -1,7 +1,5 @@
 """Placement: every node works out the same, nothing moves that needn't, and nothing is given up too early."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 

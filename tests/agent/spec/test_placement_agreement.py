@@ -3,8 +3,6 @@
 A mesh in memory: what a node does is what `agent.operations.assignments` does with `placing`; what it hears of others comes
 when the test lets it come."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from hypothesis import given

@@ -1,7 +1,5 @@
 """Resources: what a daemon needs goes only where it fits, and what runs stays where it is."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import pytest

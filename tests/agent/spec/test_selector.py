@@ -1,7 +1,5 @@
 """Tests that `on`, filters and `when` select the same hosts, and that stored selectors keep their meaning."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

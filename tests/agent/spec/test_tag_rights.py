@@ -1,7 +1,5 @@
 """Tests of which tag changes bring programs or secrets of a spec onto a node."""
 
-from __future__ import annotations
-
 from typing import get_args
 
 import msgspec

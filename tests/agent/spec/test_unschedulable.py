@@ -1,7 +1,5 @@
 """Daemons that no node can run are reported with the host to look at."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.spec.parser import read_spec

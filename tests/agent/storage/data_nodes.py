@@ -1,7 +1,5 @@
 """Nodes for tests of artifacts: real listeners and links on loopback, each node with a data service and an engine."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib

@@ -4,8 +4,6 @@ An hour passes as fast as the machine can think. Every copy that comes or goes, 
 admit lets out, is written down with its time.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Sequence

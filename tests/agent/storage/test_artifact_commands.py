@@ -1,7 +1,5 @@
 """`qd put`, `qd get` and `qd chains` as a user runs them, against real nodes in a thread."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import json

@@ -1,7 +1,5 @@
 """Artifact requests of people: authorised puts, forwarded gets, and the list of holders."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

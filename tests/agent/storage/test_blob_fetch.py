@@ -1,7 +1,5 @@
 """Blob downloads over links: ranges, resuming, verification, other holders after a failure, and access rights."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Download of 1 GiB over a real link between two processes, killed in the middle and resumed with constant memory."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Blob store on one disk: complete files only, resuming, verification, repair, and refusals without free space."""
 
-from __future__ import annotations
-
 import errno
 import os
 import resource

@@ -1,7 +1,5 @@
 """Copies that a node keeps for others: appended, replaced, and deleted beyond their limits."""
 
-from __future__ import annotations
-
 import os
 import time
 from pathlib import Path

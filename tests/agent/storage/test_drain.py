@@ -2,8 +2,6 @@
 limits.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Default scorer: each term of the formula, ineligible nodes, and properties that hold for any nodes."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Holdings of a mesh: announcements, deltas, leaders, replica counts, and the events for the engine."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from typing import Any

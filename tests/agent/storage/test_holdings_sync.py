@@ -1,7 +1,5 @@
 """Synchronisation of holdings over real links: pushes, repair by summaries, and refusal of invalid data."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

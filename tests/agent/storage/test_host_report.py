@@ -1,7 +1,5 @@
 """Tests when a host reports its condition to its neighbours, and who may read all of a report."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Tests which nodes keep the copies of a host, and which are asked for them when it is dead."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Log lines as they are copied to other nodes."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """Placement data of members from their records, load and distance."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Replica actions over real links: artifacts are placed, evicted, drained and restored by the engine."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Chains and files that are down to one copy: when that is reported, and when the next copy is made."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any, cast
 

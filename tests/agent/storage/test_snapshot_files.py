@@ -1,7 +1,5 @@
 """Tests how a node keeps the snapshots of daemons that run on other hosts."""
 
-from __future__ import annotations
-
 import os
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests which snapshot a daemon starts from."""
 
-from __future__ import annotations
-
 from itertools import pairwise, permutations, product
 
 import pytest

@@ -1,7 +1,5 @@
 """User chains on several nodes: created by one node or by two, moved, appended to and read without loss."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib

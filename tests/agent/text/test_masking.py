@@ -1,7 +1,5 @@
 """Tests of what is masked in text. `tests/fleet/test_masking.py` follows a secret through real agents."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

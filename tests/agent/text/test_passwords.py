@@ -1,7 +1,5 @@
 """Tests that quoted output loses its passwords, and keeps its cause."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.alerts.deliver.messages import make_digest

@@ -1,7 +1,5 @@
 """Tests of `--mesh` in suggested commands."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.text.suggested_commands import with_mesh_option

@@ -1,7 +1,5 @@
 """Files as editors, Windows and phones save them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

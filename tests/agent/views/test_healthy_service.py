@@ -1,7 +1,5 @@
 """The overview's shortcut for healthy services must never hide a problem."""
 
-from __future__ import annotations
-
 from itertools import product
 
 from agent.protocol.lists.daemons import DAEMONS, AnyService, is_healthy_service

@@ -1,7 +1,5 @@
 """Tests of all views together: what stays on a narrow screen, and times in texts that are read later."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Nodes on a NATS backbone, with what they were told, for the tests of it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -1,7 +1,5 @@
 """The embedded backbone with real sockets on the loopback: who is told what, and how soon."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

@@ -1,7 +1,5 @@
 """The backbone on a real NATS server: summaries and leases, and values of strangers."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

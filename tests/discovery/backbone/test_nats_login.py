@@ -1,7 +1,5 @@
 """Tests of logins to NATS with an NKey and with a `.creds` file, at real servers that require them."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import json

@@ -1,7 +1,5 @@
 """The backbone on NATS servers that die, hang, want a login or lack what is needed; and without the library."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """A directory of meshes and what others tell it: summaries, records and entries, signed by stand-ins for keys."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from hashlib import sha512
 from typing import Any

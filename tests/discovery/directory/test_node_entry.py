@@ -1,7 +1,5 @@
 """A member as one publisher writes it and another directory reads it: nothing is lost, and nonsense is refused."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

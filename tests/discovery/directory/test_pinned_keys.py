@@ -1,7 +1,5 @@
 """The key first seen or pinned speaks for a mesh; any other is an impostor, which is told and changes nothing."""
 
-from __future__ import annotations
-
 from discovery import directory as d
 from discovery.directory import DirectoryConfig
 from discovery.summary import SignedSummary

@@ -1,7 +1,5 @@
 """Whatever a directory is told, in any order and number, it ends alike and its tables agree."""
 
-from __future__ import annotations
-
 import itertools
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Nodes of other meshes as their publishers feed them: which rows are kept, and which changes are told."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """Meshes as others tell of them: which summary counts, for how long, and whether it is passed on."""
 
-from __future__ import annotations
-
 from math import inf, nan
 from typing import Any
 

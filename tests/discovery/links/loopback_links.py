@@ -1,7 +1,5 @@
 """A listener and those who dial it, on loopback, for the tests of links."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib

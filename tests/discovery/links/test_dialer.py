@@ -1,7 +1,5 @@
 """Dialling: who is met, who is let in, and what it is called when neither works."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

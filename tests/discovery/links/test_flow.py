@@ -1,7 +1,5 @@
 """The size of a receive window, on a simulated line."""
 
-from __future__ import annotations
-
 import random
 from collections import deque
 from dataclasses import dataclass

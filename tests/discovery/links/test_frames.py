@@ -1,7 +1,5 @@
 """Frames: whatever the bytes and however they are cut, frames or a named error come out."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests of the host key that any SSH server shows, also one that accepts only the newest algorithms."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from unittest.mock import AsyncMock

@@ -1,7 +1,5 @@
 """What strangers and broken members do to a listener: refused, counted, and nobody else notices."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

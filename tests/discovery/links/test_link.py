@@ -1,7 +1,5 @@
 """Links over real sockets: calls and streams both ways, what errors become, how an end is noticed."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

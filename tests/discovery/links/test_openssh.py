@@ -1,7 +1,5 @@
 """Links and what OpenSSH brings: its client, its agent, its certificates, its hardware keys, its files."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import itertools

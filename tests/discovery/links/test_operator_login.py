@@ -1,7 +1,5 @@
 """Operators at the door: time to touch a key, in slots that can't crowd out others; and why a known key is refused."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Links over a way, or between hosts, on which everything takes long."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Sessions as a stock ssh client opens them, with a client in this process."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -1,7 +1,5 @@
 """Somebody with a stock ssh: what reaches whoever serves him, what he sees of it, and what he gets nowhere."""
 
-from __future__ import annotations
-
 import asyncio
 import shlex
 import socket

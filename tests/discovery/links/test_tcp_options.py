@@ -1,7 +1,5 @@
 """The kernel's timeout for a link: long while the link is idle, short while it sends or is watched."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

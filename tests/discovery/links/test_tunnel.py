@@ -1,7 +1,5 @@
 """Tunnels inside links: bytes arrive whole and in order, nobody runs ahead of who reads, every end is noticed."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import socket

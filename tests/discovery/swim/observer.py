@@ -1,7 +1,5 @@
 """One engine among scripted members, which answer its probes unless a test makes them silent."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 from discovery.identity import Identity, verify
 from discovery.shared_key import SharedKeys
 from discovery.swim.ack_proof import AckProofs

@@ -1,7 +1,5 @@
 """The engine by hand: one or two of them, each input and each effect looked at."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections import Counter

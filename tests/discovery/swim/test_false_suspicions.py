@@ -1,7 +1,5 @@
 """Counting of suspicions that proved wrong."""
 
-from __future__ import annotations
-
 from discovery.swim.false_suspicions import WINDOW_S, FalseSuspicions
 
 

@@ -1,7 +1,5 @@
 """Whatever arrives, `receive` neither raises nor lets a live member die of it."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Joining: who gets a hello, which answers count, and when a node knows its mesh."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

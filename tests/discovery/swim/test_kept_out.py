@@ -1,7 +1,5 @@
 """Tests how the engine keeps incompatible nodes out of its pool."""
 
-from __future__ import annotations
-
 import pytest
 
 from discovery import wire

@@ -1,7 +1,5 @@
 """Who is told how loaded a member is: whoever looks, and nobody else."""
 
-from __future__ import annotations
-
 import pytest
 
 from discovery import wire

@@ -1,7 +1,5 @@
 """The member table: addresses, admission, tombstones, and what its watchers learn."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

@@ -1,7 +1,5 @@
 """The deciding rules of `swim`, each over every pair; the formulas against numbers worked out by hand."""
 
-from __future__ import annotations
-
 import itertools
 from math import inf, log
 from typing import Any

@@ -1,7 +1,5 @@
 """Probes: what an ack proves, relays, the health score, and members that datagrams don't reach."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Push/pull: what is sent, wanted and merged for each difference between two tables; and notes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

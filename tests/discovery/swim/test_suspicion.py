@@ -1,7 +1,5 @@
 """The failure detector: what opens a suspicion, what ends it, and what a verdict needs."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The clock of a fleet whose nights pass at once."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import struct

@@ -1,7 +1,5 @@
 """The events of each day. Hosts a and b run all month, so whatever leaks adds up there; c, d and e crash and reboot."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -5,8 +5,6 @@ final size has that size from the start: the ring of events, and Python's table 
 it print the statistics of both memory allocators.
 """
 
-from __future__ import annotations
-
 import ctypes
 import functools
 import signal

@@ -1,7 +1,5 @@
 """Reads what the agents take each morning: memory, descriptors, threads, disk, and processor time for each list."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -1,7 +1,5 @@
 """Plays the scenario, and rewrites every output block in docs/guides."""
 
-from __future__ import annotations
-
 import tempfile
 from pathlib import Path
 

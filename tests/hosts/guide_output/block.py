@@ -1,7 +1,5 @@
 """Reads, writes and compares the blocks of output in the guides."""
 
-from __future__ import annotations
-
 import re
 import textwrap
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The hosts that the guides describe, and the operator's terminal."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """The scenario behind the guides' output. Each step either changes the hosts or is a block of a guide."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 from tests.certificates import self_signed

@@ -1,7 +1,5 @@
 """Steps that change which keys a mesh or a host accepts."""
 
-from __future__ import annotations
-
 from discovery.sshkey import pub_fingerprint
 from tests.sim.access.model import ADMIN, Grant, Mesh, Node, Operator, Roster
 from tests.sim.access.scene import Scene

@@ -1,7 +1,5 @@
 """Compares the decisions of the running nodes with the model."""
 
-from __future__ import annotations
-
 import itertools
 
 from agent.mesh.admission.keyring import KeyFile

@@ -1,7 +1,5 @@
 """Simulated time and seeded randomness for real agents, so that a history runs quickly and the same way every time."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

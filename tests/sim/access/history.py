@@ -3,8 +3,6 @@
 A step takes a `Scene`, chooses what to do from the model alone, and then changes both the real `World` and the `Model`.
 """
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Steps that create meshes, and that add, start and stop machines."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import tarfile

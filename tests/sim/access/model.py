@@ -3,8 +3,6 @@
 Keys have names here; `world.World` has the real ones. Time is counted in hours.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple

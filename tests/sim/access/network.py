@@ -1,7 +1,5 @@
 """A network in memory. It carries the agents' real datagrams and frames, and replaces only UDP, TCP and SSH."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import io

@@ -1,7 +1,5 @@
 """Runs a real node in this process, without the components that watch or change its machine."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import msgspec

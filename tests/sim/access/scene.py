@@ -1,17 +1,12 @@
 """The state of one history, with the changes that several steps make to both the model and the world."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections.abc import Iterable
-from typing import TypeVar
 
 from tests.sim.access.checks import Checks
 from tests.sim.access.model import ADMIN, Machine, Mesh, Model, Node, Operator
 from tests.sim.access.world import World
-
-T = TypeVar("T")
 
 RELOAD_S = 1.5
 """Time in which a node notices a changed file, and a mesh key with `--retire 1s` retires."""
@@ -40,7 +35,7 @@ class Scene:
 
     # --- choices
 
-    def choose(self, options: Iterable[T]) -> T:
+    def choose[T](self, options: Iterable[T]) -> T:
         options = list(options)
         if not options:
             raise NotPossible

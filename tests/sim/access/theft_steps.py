@@ -1,7 +1,5 @@
 """Steps in which something is stolen, and an admin runs `--stolen`. The thief keeps trying in all later steps."""
 
-from __future__ import annotations
-
 from agent.mesh.admission.access_file import AccessFile
 from discovery.sshkey import pub_fingerprint
 from tests.sim.access.model import ADMIN, Machine, Mesh, Node, Operator

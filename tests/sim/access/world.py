@@ -1,7 +1,5 @@
 """The real side of a history: configuration folders, keys, running nodes and the `qd` command."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import getpass

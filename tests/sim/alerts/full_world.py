@@ -3,8 +3,6 @@
 Their rows come from the code that makes them in an agent, as far as that is pure.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field
 from typing import Any

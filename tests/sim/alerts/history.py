@@ -1,7 +1,5 @@
 """Plays one history from a seed, and judges the messages by what really happened."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterator
 from itertools import combinations

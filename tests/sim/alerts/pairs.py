@@ -1,7 +1,5 @@
 """Plays troubles beside circumstances, and holds the messages against the truth."""
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Iterator

@@ -4,8 +4,6 @@
 `Delivery` and the election what `AlertLoop` does.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 import random

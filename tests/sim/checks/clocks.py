@@ -1,7 +1,5 @@
 """Gives each host of `World` a system clock that can be set, and the agent's steady clock on top of it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Hosts in several sites, with a clock, gossip that takes its time, lines that can be lost, and targets that can fail."""
 
-from __future__ import annotations
-
 import heapq
 import random
 from collections.abc import Callable, Iterable

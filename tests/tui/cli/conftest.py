@@ -1,7 +1,5 @@
 """Fixtures for tests of commands: a home, an agent with fixed answers, and `qd`."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Runs `qd` inside the test's process and keeps its output."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests of the names that a shell completes."""
 
-from __future__ import annotations
-
 from tui.cli import completion
 
 

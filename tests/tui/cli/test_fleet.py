@@ -1,7 +1,5 @@
 """Tests of the commands for daemons, failures, logs and admin ops, against an agent with fixed answers."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Tests that `--help` lists the common options last."""
 
-from __future__ import annotations
-
 import re
 
 import click

@@ -1,7 +1,5 @@
 """Every list takes hosts, a filter on its own columns, and `--since` if its rows have a time."""
 
-from __future__ import annotations
-
 import time
 
 import click

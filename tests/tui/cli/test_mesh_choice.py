@@ -1,7 +1,5 @@
 """Tests of the choice between several meshes."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.tui.cli.run_qd import Qd, one_line

@@ -1,7 +1,5 @@
 """Tests what the everyday commands show to a person, and the words that they take from one."""
 
-from __future__ import annotations
-
 import sys
 from typing import Any
 

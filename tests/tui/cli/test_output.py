@@ -1,7 +1,5 @@
 """Tests of `qd`'s output on terminals and in files that are not UTF-8."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Tests of the command line for people and scripts: arguments, exit statuses, JSON, and errors of one line."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

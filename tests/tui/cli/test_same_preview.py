@@ -1,7 +1,5 @@
 """The command line, `qd --plain` and the console show the same warnings, and demand the same confirmation."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import shlex

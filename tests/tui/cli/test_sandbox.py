@@ -1,7 +1,5 @@
 """Tests that a confined process can't get out, whatever its code tries."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Iterator

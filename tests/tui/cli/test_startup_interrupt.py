@@ -1,7 +1,5 @@
 """Tests of Ctrl+C while a command is still starting."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

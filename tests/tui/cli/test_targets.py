@@ -1,7 +1,5 @@
 """Tests of the selection of nodes by names and filters, against an agent that also sees another mesh."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

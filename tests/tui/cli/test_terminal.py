@@ -1,7 +1,5 @@
 """Tests of `qd`'s questions to a person, on a real terminal."""
 
-from __future__ import annotations
-
 import os
 import pty
 import select

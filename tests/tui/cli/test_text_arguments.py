@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import pytest
 
 from tests.tui.cli.run_qd import Qd, one_line

@@ -1,7 +1,5 @@
 """Tests of --since and --until."""
 
-from __future__ import annotations
-
 from tests.tui.cli.run_qd import Qd, one_line
 
 

@@ -1,7 +1,5 @@
 """Tests that a typing mistake on the command line gets a suggestion."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from agent.system.home import Home

@@ -1,7 +1,5 @@
 """Tests of commands that meet agents of another version."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of connections to agents: of this home, by name, and elsewhere with a pinned host key."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests what the console makes of the frames of a host that stands in for its own node."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 from agent.views.fleet.fleet_state import Fleet

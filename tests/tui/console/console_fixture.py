@@ -1,7 +1,5 @@
 """Runs the console in a test, on a screen in memory with a fake agent."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager, nullcontext

@@ -1,7 +1,5 @@
 """A fake client that serves an invented fleet, and fake senders of operations."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
@@ -158,7 +156,7 @@ class FakeClient:
 
     async def daemon_log(
         self, node: str, daemon: str, limit: int, follow: bool = False
-    ) -> AsyncGenerator[dict[str, Any], None]:
+    ) -> AsyncGenerator[dict[str, Any]]:
         key = f"{node}/{daemon}"
         self.followed[key] = self.followed.get(key, 0) + follow
         queue = self.logs.setdefault(key, asyncio.Queue())
@@ -178,9 +176,7 @@ class FakeClient:
         finally:
             self.followed[key] -= follow
 
-    async def log(
-        self, node: str, daemon: str, query: dict[str, Any]
-    ) -> AsyncGenerator[dict[str, Any], None]:
+    async def log(self, node: str, daemon: str, query: dict[str, Any]) -> AsyncGenerator[dict[str, Any]]:
         async with contextlib.aclosing(self.daemon_log(node, daemon, 0)) as lines:
             async for item in select_lines(lines, LogQuery.of(query)):
                 yield item

@@ -1,7 +1,5 @@
 """Invented rows of the lists: daemons, failures, past load, logs, chains and the audit log."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.tui.console.fake_nodes import WALL_MS

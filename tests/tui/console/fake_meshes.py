@@ -1,7 +1,5 @@
 """Invented meshes, and the nodes of the other meshes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.tui.console.fake_nodes import first_frame, fleet, row

@@ -1,7 +1,5 @@
 """Invented nodes and events, and the frames in which an agent sends them."""
 
-from __future__ import annotations
-
 import functools
 import math
 from typing import Any

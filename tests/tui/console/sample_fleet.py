@@ -3,8 +3,6 @@
 web-3 is down, nginx and mailer have failed on web-1, web-2 is draining, and a disk of nas is nearly full.
 """
 
-from __future__ import annotations
-
 import zlib
 from typing import Any, NamedTuple
 

@@ -3,8 +3,6 @@
 A snapshot holds the screen's text, and then for each row the columns at which the style changes.
 """
 
-from __future__ import annotations
-
 import difflib
 import os
 import time

@@ -1,7 +1,5 @@
 """Tests that an action applies to the target that the screen shows as selected."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from types import SimpleNamespace

@@ -1,8 +1,6 @@
 """Tests of alerts in the console: firing ones on top, the mark in the frame of every view, and the keys for ack and
 silence."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 from unittest.mock import AsyncMock

@@ -1,7 +1,5 @@
 """Tests of the console as its user sees it: text on screens of 80×24, 160×45 or less, and keys."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

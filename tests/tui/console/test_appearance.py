@@ -1,7 +1,5 @@
 """Tests the look that all views share: themes, ASCII mode, the header, and the states of a list."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 

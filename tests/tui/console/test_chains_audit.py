@@ -1,8 +1,6 @@
 """Tests of the Chains and Audit views: their models, `qd view`, agents without chains, and how rarely the console asks
 again."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

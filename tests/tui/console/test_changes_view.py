@@ -1,7 +1,5 @@
 """The view Changes in the console."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

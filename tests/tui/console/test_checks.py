@@ -1,7 +1,5 @@
 """Checks in the console: the table, the page of a check, and the section on a node's page."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 from unittest.mock import Mock, patch

@@ -1,7 +1,5 @@
 """File systems in the console, and the way down through their folders."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests of the Fleet dashboard, and snapshots of the Events and Failures views."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

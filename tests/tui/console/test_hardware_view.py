@@ -1,7 +1,5 @@
 """Hardware in the console, and the services at a point of a node's plots."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests the Images view, and the count of pending images on a host's page."""
 
-from __future__ import annotations
-
 import asyncio
 
 import msgspec

@@ -1,7 +1,5 @@
 """Tests of opening a log, and of log lines with terminal sequences in them."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

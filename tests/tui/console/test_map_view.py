@@ -1,7 +1,5 @@
 """Tests of the Map in the console: controls, large meshes, changes of the fleet, and snapshots."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from typing import Any

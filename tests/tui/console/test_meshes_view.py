@@ -1,8 +1,6 @@
 """Tests of several meshes in the console: the Meshes view, and the effect of other meshes on the fleet, the map and
 the panels."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests of missing nodes in the console: since when and why they are away, until they return or are forgotten."""
 
-from __future__ import annotations
-
 import asyncio
 
 from tests.tui.console.console_fixture import console

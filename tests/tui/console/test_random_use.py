@@ -1,7 +1,5 @@
 """Seeded random keys, clicks, resizes and fleet changes. Nothing may crash, and read-only mode may send nothing."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import random

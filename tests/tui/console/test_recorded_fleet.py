@@ -1,7 +1,5 @@
 """Tests that the console shows an incident file as it shows a fleet, at the time of the file."""
 
-from __future__ import annotations
-
 import asyncio
 
 import msgspec

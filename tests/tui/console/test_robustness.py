@@ -1,8 +1,6 @@
 """Tests of the console under bad conditions: hostile text, wrong data, floods, a lost agent, any terminal size, no
 colour."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests of `$` and the Output view."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from unittest.mock import AsyncMock, Mock, patch

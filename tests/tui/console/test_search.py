@@ -1,7 +1,5 @@
 """Tests of navigation: commands known from other consoles, named bookmarks, columns and clicks."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from unittest.mock import Mock

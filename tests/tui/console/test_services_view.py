@@ -1,7 +1,5 @@
 """Tests of Compose projects in the Services view, its loading state, and actions from a log."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from typing import Any

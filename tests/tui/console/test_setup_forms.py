@@ -1,7 +1,5 @@
 """Tests of the forms that change checks and ignore lists. tests/fleet/test_spec_editing.py also sends the changes."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from types import SimpleNamespace

@@ -1,8 +1,6 @@
 """Tests that a console left open does not grow: ten hours of events and loads within minutes, and every frame is
 drawn."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import random

@@ -1,7 +1,5 @@
 """Tests that the console lends its terminal to another program and takes it back intact. Also tests ops on one row."""
 
-from __future__ import annotations
-
 import asyncio
 import shlex
 import termios

@@ -1,7 +1,5 @@
 """Tests of the agent's user, groups and engine in the container."""
 
-from __future__ import annotations
-
 import os
 import stat
 from pathlib import Path

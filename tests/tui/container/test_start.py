@@ -1,7 +1,5 @@
 """Tests of joining and naming in the container's entry point."""
 
-from __future__ import annotations
-
 import socket
 from pathlib import Path
 

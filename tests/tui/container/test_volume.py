@@ -1,7 +1,5 @@
 """Tests of root's work on the container's volume."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from types import SimpleNamespace

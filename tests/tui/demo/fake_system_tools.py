@@ -1,7 +1,5 @@
 """Stand-ins for the programs that a demo must never start."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 NAMES = ("apt", "apt-get", "dpkg", "dnf", "rpm", "systemctl", "systemd-run", "journalctl", "docker", "reboot")

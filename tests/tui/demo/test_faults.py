@@ -1,7 +1,5 @@
 """The nodes that the demo refuses to break. `tests/fleet/test_demo.py` breaks real ones."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Demo agents leave the visitor's machine alone. All programs and sockets here are fakes."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -1,7 +1,5 @@
 """The commands of a demo host."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The demo's hints and notices."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Runs `qd deploy` and `qd undeploy` against fake hosts. Only ssh, packing and connections to agents are replaced."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

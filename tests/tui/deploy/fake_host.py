@@ -4,8 +4,6 @@ The real installer runs in this process. During an order it can't start a progra
 outside the root folder.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import io

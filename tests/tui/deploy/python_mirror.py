@@ -1,7 +1,5 @@
 """A mirror of Python builds on 127.0.0.1, and a small archive that passes for one of them."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 import json

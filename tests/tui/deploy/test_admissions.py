@@ -1,7 +1,5 @@
 """Tests which hosts `qd deploy` admits, with which rights, and which records they keep."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

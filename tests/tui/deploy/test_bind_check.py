@@ -1,7 +1,5 @@
 """Tests that `qd deploy --bind` is refused where the host has no such address."""
 
-from __future__ import annotations
-
 from ipaddress import ip_address
 
 import pytest

@@ -1,7 +1,5 @@
 """Compiling a version's bytecode, and reusing that of the previous version."""
 
-from __future__ import annotations
-
 import errno
 import importlib.util
 import os

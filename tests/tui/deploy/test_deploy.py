@@ -1,8 +1,6 @@
 """Tests of `qd deploy` without a host: the packages and the name that a host gets, and the arguments in its systemd
 unit."""
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import importlib.metadata

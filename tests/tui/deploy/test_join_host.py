@@ -1,7 +1,5 @@
 """Tests the program that stores a mesh's keys on a host."""
 
-from __future__ import annotations
-
 import io
 import runpy
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that each damaged key file is found."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from agent.mesh.admission.bootstrap import create_mesh

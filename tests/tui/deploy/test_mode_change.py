@@ -1,7 +1,5 @@
 """Tests of `qd deploy --read-only` and `--no-read-only` against fake hosts."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests `qd deploy` on fake hosts: the order of its steps, and that an upgrade stops at the first host that fails."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

@@ -1,7 +1,5 @@
 """Tests of what a root agent adopts from the home of a read-only agent."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

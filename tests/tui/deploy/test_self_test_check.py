@@ -1,7 +1,5 @@
 """The line of `qd doctor` for a node's last self-test."""
 
-from __future__ import annotations
-
 import pytest
 
 from tui.deploy.self_test_check import self_test_verdict

@@ -1,7 +1,5 @@
 """Tests of the hosts that the operator's machine remembers."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests of the choice of the signing key: the named key, or the key in the ssh-agent that the target knows."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import time

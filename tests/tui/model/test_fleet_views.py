@@ -1,8 +1,6 @@
 """Tests of the models of daemons, failures and logs: order, ages, countdowns, missing nodes, and harmless output of
 hostile lines."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

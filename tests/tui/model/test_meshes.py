@@ -1,7 +1,5 @@
 """Tests of the model of meshes without a screen: updates, ages, marks, columns, forecasts and tables."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that secrets don't leave the fleet, and that ordinary text stays."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.text import HIDDEN

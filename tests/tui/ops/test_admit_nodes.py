@@ -1,7 +1,5 @@
 """Tests which nodes the access records show as never having held all secrets."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.chain.admin.access_record import signed_record

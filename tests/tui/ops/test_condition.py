@@ -1,7 +1,5 @@
 """Tests of the argument that makes hosts roll back an unconfirmed change."""
 
-from __future__ import annotations
-
 from agent.protocol.ops.exec_args import Confirm
 from tui.ops.condition import new_condition, with_condition
 

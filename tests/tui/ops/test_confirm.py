@@ -1,7 +1,5 @@
 """Tests of `qd confirm` for a change that may have locked the operator out."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import AsyncMock, Mock
 

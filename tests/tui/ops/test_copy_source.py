@@ -1,7 +1,5 @@
 """Tests of how `qd copy` serves its files to hosts."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

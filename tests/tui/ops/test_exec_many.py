@@ -1,7 +1,5 @@
 """Tests of one command on many hosts: a busy host is tried again, and a silent one is given up."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Any

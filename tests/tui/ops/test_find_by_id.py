@@ -1,7 +1,5 @@
 """Tests that jobs, orders and specs are found by a part of their ids."""
 
-from __future__ import annotations
-
 import pytest
 
 from discovery.errors import Refused

@@ -1,8 +1,6 @@
 """Tests of ops on several nodes, one at a time: when the next node follows, and the result of the others after a
 failure."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests of sending an op and waiting for its result, with clients that answer, stall, disconnect or update."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """Tests of which nodes get the value of a secret."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 from unittest.mock import AsyncMock

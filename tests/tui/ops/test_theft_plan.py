@@ -1,7 +1,5 @@
 """Tests which keys and nodes `--stolen` ends, and that a thief's claims can't change that in the thief's favour."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Runs one command in a fork of the background process, as if it ran in the launcher."""
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import gc

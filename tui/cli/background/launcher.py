@@ -4,8 +4,6 @@ This module's start-up time is part of every command, so it avoids `signal`, `so
 about as long to import as Python takes to start.
 """
 
-from __future__ import annotations
-
 import _signal as signal  # type: ignore[import-not-found]
 import _socket
 import fcntl
@@ -14,6 +12,8 @@ import os
 import sys
 import time
 from importlib.util import source_hash
+lazy import contextlib
+lazy import termios
 
 from agent.system.runtime.startup_interrupt import StartupInterrupt
 from tui import cli
@@ -84,7 +84,7 @@ def run_here() -> int:
     for stream in (sys.stdout, sys.stderr):
         try:
             stream.flush()
-        except (OSError, ValueError):
+        except OSError, ValueError:
             pass  # the command has reported that
     return status
 
@@ -257,7 +257,7 @@ class _Fork:
                     self._open_questions -= 1
                 else:
                     return message[0]
-            except (OSError, IndexError):
+            except OSError, IndexError:
                 if self._was_interrupted:  # while the fork was importing modules
                     return 128 + int(signal.SIGINT)
                 print(
@@ -288,8 +288,5 @@ class _Fork:
 
 def _wait_for_terminal() -> None:
     """Stops a background job until `fg`, so that the fork doesn't read what the user types to the shell."""
-    import contextlib
-    import termios
-
     with contextlib.suppress(termios.error):
         termios.tcdrain(0)

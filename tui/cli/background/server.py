@@ -4,8 +4,6 @@ After its first command, it ends as soon as it has neither a command nor a conne
 Arguments, keys and standard streams reach only the forks.
 """
 
-from __future__ import annotations
-
 from agent.system.runtime.startup_interrupt import StartupInterrupt
 
 with StartupInterrupt():

@@ -4,8 +4,6 @@ No signature can prove that a node wasn't removed, and a stolen host hides its r
 and secrets sent, only after a comparison with other known hosts. One honest answer is enough.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

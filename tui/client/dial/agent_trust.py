@@ -3,8 +3,6 @@
 Any machine can claim a mesh's name and accept an operator's login. A command would then send that machine its secrets.
 """
 
-from __future__ import annotations
-
 import logging
 
 from agent.mesh.admission.bootstrap import read_seeds

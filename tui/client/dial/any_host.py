@@ -3,8 +3,6 @@
 The client logs in only on the winning route, because a login may need a touch of the operator's hardware key.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -23,7 +21,7 @@ from discovery.error_log import log_and_ignore
 from discovery.errors import LinkClosed, QuarterdeckError, Refused, Unreachable
 from discovery.identity import Identity
 from discovery.links import Link
-from discovery.rpc import Empty, Request, Response, StreamMethod
+from discovery.rpc import Empty, StreamMethod
 from discovery.wording import some_names, with_advice
 from tui.client.all_nodes import expected_request, list_all_nodes
 from tui.client.client import Client
@@ -43,6 +41,9 @@ from tui.client.dial.stored_access import NodeRemoved, Origin, stored_summary
 from tui.client.dial.verified_client import VerifiedClient
 from tui.keys.known_hosts import KnownHost, KnownHosts, lists_other_hosts
 from tui.keys.signers import login_keys
+lazy from agent.protocol.lists.listing import Query
+lazy from agent.protocol.lists.operators import OPERATORS
+lazy from tui.client.dial.agent_trust import trusts_pinned_agent
 
 logger = logging.getLogger(__name__)
 
@@ -54,7 +55,7 @@ NODE_LIST_TIMEOUT_S = 2.0
 VERIFY_TIMEOUT_S = 8.0
 """Limit of a verification during a connection attempt, so that a stalled host doesn't make its mesh look unreachable."""
 
-NodeList = tuple[list[ListedNode], list[str]]
+type NodeList = tuple[list[ListedNode], list[str]]
 """An agent's nodes, and the ids of forgotten and locked-out nodes."""
 
 
@@ -81,9 +82,9 @@ class HostClient(VerifiedClient):
     async def request_nodes_early(self) -> None:
         self.early_nodes = self.early_nodes or await _request_expected_nodes(self.link)
 
-    async def stream(
+    async def stream[Request, Response](
         self, method: StreamMethod[Request, Response], request: Request
-    ) -> AsyncGenerator[Response, None]:
+    ) -> AsyncGenerator[Response]:
         if self.early_nodes is not None and method.name == NODES.name and request == expected_request.get():
             parts, self.early_nodes = self.early_nodes, None
             for part in parts:
@@ -228,8 +229,6 @@ async def _verify_mesh(home: Home, client: HostClient) -> None:
     if host.mesh:
         is_trusted = host.mesh == client.mesh
     else:
-        from tui.client.dial.agent_trust import trusts_pinned_agent
-
         is_trusted = await trusts_pinned_agent(home, client.mesh, host)
     if not is_trusted:
         await client.close()
@@ -343,9 +342,6 @@ async def _list_nodes(known: KnownHosts, client: Client, host: KnownHost) -> Nod
 
 async def _removed_ids(client: Client) -> list[str]:
     """Returns the ids of the nodes that the mesh has forgotten or locked out."""
-    from agent.protocol.lists.listing import Query
-    from agent.protocol.lists.operators import OPERATORS
-
     more = (await client.fetch(OPERATORS, Query(mesh=client.mesh, all=True))).more
     return [*more.get("forgotten", {}), *more.get("stolen", ())]
 

@@ -4,8 +4,6 @@ Local agents are found by their run files, without a network request. The host k
 `config/known_agents` at the first connection.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import logging
@@ -27,6 +25,9 @@ from tui.client.client import Client, PrintLine, reaches_node
 from tui.client.dial.stored_access import Origin
 from tui.client.dial.verified_client import VerifiedClient
 from tui.keys.known_agents import KnownAgents
+lazy from tui.client.dial import held_links
+lazy from tui.client.dial.any_host import refresh_known_hosts
+lazy from tui.keys.signers import login_keys, prompt_for_touch
 
 logger = logging.getLogger(__name__)
 
@@ -55,8 +56,6 @@ async def attach_entry(
         keys: Any = read_identity(home.client_key_file, "client key")
         user = "home"
     else:
-        from tui.keys.signers import login_keys
-
         keys = await login_keys(home, operator_key)
         user = "op"
     logger.debug("local agent %s: logging in at %s as %s", entry.name, entry.addr, user)
@@ -81,8 +80,6 @@ async def attach_address(
     Raises Refused `host_key`, before sending any request, if the agent's key differs from the pinned key. Raises
     Unreachable, and pins nothing, if the agent isn't the node `expect_id`.
     """
-    from tui.keys.signers import login_keys
-
     pins = KnownAgents(home)
     pinned = pins.get(addr)
     logger.debug("connecting to the agent at %s (host key pinned: %s)", addr_text(addr), pinned is not None)
@@ -112,8 +109,6 @@ async def attach_address(
         )
     await client.require_supported()
     if was_outdated:
-        from tui.client.dial.any_host import refresh_known_hosts
-
         await refresh_known_hosts(home, client)
     return client
 
@@ -122,9 +117,6 @@ async def _open(
     addr: Addr, keys: Any, user: str, pub: bytes | None, timeout_s: float, *, is_local: bool
 ) -> tuple[Link, Hello]:
     """Connects, logs in and calls `hello`, each within `timeout_s`. Waiting for a hardware key isn't counted."""
-    from tui.client.dial import held_links
-    from tui.keys.signers import prompt_for_touch
-
     route = addr_text(addr)
     held = await held_links.borrow(route, "" if pub is None else id_text(node_id(pub)), keys, user)
     if held is not None and (hello := await held.fresh_hello()):

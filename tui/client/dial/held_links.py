@@ -3,8 +3,6 @@
 The command opens the route and signs the login, so no private key reaches that process. `link_holder` is its side.
 """
 
-from __future__ import annotations
-
 import logging
 import socket
 from collections.abc import Mapping, Sequence
@@ -21,7 +19,7 @@ from discovery.links import Handler, Link, Login, link_over_socket, signing_pair
 from discovery.links.dialer import TOUCH_TIMEOUT_S, name_of_key
 from discovery.links.ssh_channel import Key, sign_with, to_asyncssh_key
 from discovery.member import Addr
-from discovery.rpc import Empty, Method, Request
+from discovery.rpc import Empty, Method
 from tui.keys.signers import prompt_for_touch
 
 logger = logging.getLogger(__name__)
@@ -152,7 +150,7 @@ def _key_pairs(keys: Identity | Sequence[Key]) -> dict[bytes, asyncssh.SSHKeyPai
     return {pair.public_data: pair for pair in pairs}
 
 
-async def _request_loan(
+async def _request_loan[Request](
     method: Method[Request, Loan],
     request: Request,
     timeout_s: float,

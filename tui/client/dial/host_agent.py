@@ -1,7 +1,5 @@
 """Connects members of the group `quarterdeck` to the agent of the host that they are logged in to."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

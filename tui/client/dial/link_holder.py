@@ -4,8 +4,6 @@ Frames pass between the command and the agent unchanged. A command that leaves a
 closes its connection. The agent therefore sees the same as with a command that has its own.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import time

@@ -3,8 +3,6 @@
 The relay only copies bytes. The operator logs in at the far end, so the relaying mesh gains no rights there.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

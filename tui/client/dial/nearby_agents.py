@@ -4,8 +4,6 @@ at an earlier connection, then agents announced by mDNS.
 Pinned and announced agents are only candidates, and are skipped without an error if they refuse the login.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -27,6 +25,8 @@ from tui.client.dial.stored_access import Origin
 from tui.keys.known_agents import KnownAgents
 from tui.keys.known_hosts import KnownHost, KnownHosts
 from tui.keys.signers import login_keys
+lazy from discovery.mdns import Mdns
+lazy from tui.client.dial.agent_trust import trusts_announced_agent
 
 logger = logging.getLogger(__name__)
 
@@ -132,8 +132,6 @@ async def _try_announced(
     home: Home, announcement: Announcement, operator_key: Path | None, print_line: PrintLine
 ) -> Client | None:
     """Connects to an address that mDNS announced. Returns None unless the announced node and mesh can be verified."""
-    from tui.client.dial.agent_trust import trusts_announced_agent
-
     mesh, node, addr = announcement
     if not await trusts_announced_agent(home, mesh, node, addr):
         logger.debug("announced agent %s: skipped, because it isn't verified as a member of its mesh", node)
@@ -156,13 +154,11 @@ async def _try_announced(
     return client
 
 
-async def _browse_mdns(wanted: set[str]) -> AsyncGenerator[Announcement, None]:
+async def _browse_mdns(wanted: set[str]) -> AsyncGenerator[Announcement]:
     """Browses mDNS for LAN_TIMEOUT_S, and yields each address of each agent of a `wanted` mesh.
 
     An empty set matches every mesh.
     """
-    from discovery.mdns import Mdns
-
     announced: asyncio.Queue[Announcement] = asyncio.Queue()
 
     def on_found(mesh: str, node: int, addrs: list[Addr]) -> None:

@@ -1,7 +1,5 @@
 """Retries streams and requests when their agent restarts for an update, or stops and another agent can be used."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools
@@ -9,20 +7,15 @@ import logging
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from contextlib import AbstractAsyncContextManager
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
+from typing import Any
 
 from agent.protocol.ops.message import NOT_AUTHORISED_CODES
 from discovery.errors import LinkClosed, QuarterdeckError, Refused, Unreachable
 from discovery.member import Addr
-
-if TYPE_CHECKING:
-    from tui.client.client import Client
+lazy from tui.client.client import Client
 
 logger = logging.getLogger(__name__)
 
-C = TypeVar("C")
-P = ParamSpec("P")
-T = TypeVar("T")
 
 RECONNECT_TIMEOUT_S = 30.0
 """How long to keep retrying after an agent was lost."""
@@ -47,7 +40,7 @@ PERMANENT_REFUSALS = NOT_AUTHORISED_CODES - {"role"}
 """
 
 
-async def reconnecting(
+async def reconnecting[C, T](
     connect: Callable[[], AbstractAsyncContextManager[C]], items: Callable[[C], AsyncIterator[T]]
 ) -> AsyncIterator[T]:
     """Yields from `items(client)`, and reconnects whenever the stream ends or breaks. `items` must skip what it has
@@ -90,7 +83,9 @@ async def reconnecting(
         await asyncio.sleep(RETRY_INTERVAL_S)
 
 
-def retry_on_lost_link(read: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Coroutine[Any, Any, T]]:
+def retry_on_lost_link[**P, T](
+    read: Callable[P, Coroutine[Any, Any, T]],
+) -> Callable[P, Coroutine[Any, Any, T]]:
     """Decorator that calls `read` again if its connection closes, as in a reboot, so that another agent can respond.
 
     `read` must open its own connection, change nothing, and not print a result twice when repeated.
@@ -119,7 +114,7 @@ def optional_request() -> Iterator[None]:
         logger.debug("optional request failed (%s); continuing without it", type(error).__name__)
 
 
-async def retry_during_node_update(client: Client, request: Callable[[], Awaitable[T]]) -> T:
+async def retry_during_node_update[T](client: Client, request: Callable[[], Awaitable[T]]) -> T:
     """Returns the result of `request()`.
 
     Retries on Unreachable: briefly in any case, and longer while a node is updating or joining.
@@ -138,7 +133,7 @@ async def retry_during_node_update(client: Client, request: Callable[[], Awaitab
         await asyncio.sleep(RETRY_INTERVAL_S)
 
 
-async def retry_while_updating(
+async def retry_while_updating[C](
     attach: Callable[[], Awaitable[C]],
     addrs: Callable[[], list[Addr]],
     is_agent_starting: Callable[[], bool] = lambda: False,
@@ -171,7 +166,7 @@ async def _any_refuses_connections(addrs: list[Addr]) -> bool:
                 _, writer = await asyncio.open_connection(*addr)
         except ConnectionRefusedError:
             return True
-        except (OSError, TimeoutError):
+        except OSError, TimeoutError:
             return False
         writer.close()
         return False

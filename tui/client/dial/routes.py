@@ -4,8 +4,6 @@ The routes are started at short intervals ("happy eyeballs") and race until an a
 that is off or frozen causes only a short delay.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -26,6 +24,7 @@ from discovery.rpc import Empty
 from tui.client.dial import held_links
 from tui.keys.known_hosts import KnownHost
 from tui.keys.signers import prompt_for_touch
+lazy from tui.client.ssh.ssh_carrier import SshCarrier
 
 logger = logging.getLogger(__name__)
 
@@ -80,7 +79,6 @@ class Route:
             return OpenRoute(self, await _connect_and_await_greeting(self.addr), lambda: None)
         if self.relay is not None:
             return await self.relay.open([self.host])
-        from tui.client.ssh.ssh_carrier import SshCarrier
 
         login = self.host.login
         addr = self.host.addr
@@ -220,7 +218,7 @@ async def open_fastest_route(routes: Sequence[Route], failures: dict[Route, Quar
     return await race_routes([race_direct, race_ssh], head_start_s)
 
 
-Attempt = Callable[[], Coroutine[Any, Any, OpenRoute]]
+type Attempt = Callable[[], Coroutine[Any, Any, OpenRoute]]
 
 
 async def race_routes(attempts: Sequence[Attempt], head_start_s: float) -> OpenRoute:

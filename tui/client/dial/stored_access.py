@@ -1,7 +1,5 @@
 """Locates this machine's copy of a mesh's access set, and compares it with an agent's without loading the records."""
 
-from __future__ import annotations
-
 import enum
 
 import msgspec
@@ -46,7 +44,7 @@ def stored_summary(home: Home, mesh: str) -> AccessSummary:
     try:
         content = access_home(home, mesh).mesh_access_file(mesh).read_bytes()
         return msgspec.json.decode(content, type=AccessSummary)
-    except (OSError, msgspec.MsgspecError, ValueError):
+    except OSError, msgspec.MsgspecError, ValueError:
         return AccessSummary()
 
 

@@ -1,12 +1,10 @@
 """Signs the tickets with which a client reads other hosts' private data through its agent (see `agent.protocol.tickets`)."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 
@@ -19,10 +17,8 @@ from agent.system.runtime.event_log import wall_ms
 from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError
 from discovery.rpc import to_wire
-
-if TYPE_CHECKING:
-    from tui.client.client import Client
-    from tui.keys.signers import KeySigner
+lazy from tui.client.client import Client
+lazy from tui.keys.signers import KeySigner, login_signers, unattended_signers
 
 logger = logging.getLogger(__name__)
 
@@ -101,8 +97,6 @@ class TicketSigner:
 
     async def _sign(self, *, may_ask: bool) -> Ticket | None:
         """Signs a new ticket, the proof of the operator's role. Returns None if no key is usable."""
-        from tui.keys.signers import login_signers, unattended_signers  # late: few commands need a key
-
         find = login_signers if may_ask else unattended_signers
         signers = await find(self._home, self._operator_key)
         if not signers:

@@ -1,10 +1,7 @@
 """The base of the clients that run with the operator's configuration folder, and can therefore verify their agent."""
 
-from __future__ import annotations
-
 import logging
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from agent.protocol.api.nodes import Hello
 from agent.system.home import Home, RunEntry
@@ -13,10 +10,8 @@ from discovery.links import Link
 from tui.client.client import Client, PrintLine
 from tui.client.dial.stored_access import Origin, needs_exchange
 from tui.client.dial.ticket_signer import TicketSigner
-
-if TYPE_CHECKING:
-    from agent.chain.admin.access_set import AccessSet
-    from tui.client.dial.access_sync import AccessSync
+lazy from agent.chain.admin.access_set import AccessSet
+lazy from tui.client.dial.access_sync import AccessSync
 
 logger = logging.getLogger(__name__)
 
@@ -40,8 +35,6 @@ class VerifiedClient(Client):
 
     def access_sync(self) -> AccessSync:
         if self._sync is None:
-            from tui.client.dial.access_sync import AccessSync  # late: most commands only compare digests
-
             self._sync = AccessSync(self, self._home, self._operator_key, self.origin)
         return self._sync
 

@@ -1,7 +1,5 @@
 """Finds the agents on this host, and delivers the job reports of `qd heartbeat` to them."""
 
-from __future__ import annotations
-
 import contextlib
 import grp
 import logging

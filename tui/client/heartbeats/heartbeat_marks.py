@@ -4,8 +4,6 @@ Each run binds an abstract socket whose name contains its start time. The kernel
 when its process exits, so a killed run leaves nothing behind.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import re

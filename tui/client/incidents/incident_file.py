@@ -3,8 +3,6 @@
 These files are untrusted input, so their size is limited and their contents are validated.
 """
 
-from __future__ import annotations
-
 import gzip
 import logging
 import zlib

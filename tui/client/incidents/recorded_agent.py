@@ -1,7 +1,5 @@
 """Simulates an agent from an incident file, so that the console can show the fleet as it was during the incident."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Mapping
 from functools import cached_property
@@ -43,7 +41,7 @@ from agent.protocol.lists import LISTS
 from agent.protocol.lists.changes import CHANGES
 from agent.protocol.lists.list_spec import ListSpec
 from discovery.errors import Refused
-from discovery.rpc import Method, Request, Response, StreamMethod, to_wire
+from discovery.rpc import Method, StreamMethod, to_wire
 from discovery.time_units import MINUTE_MS
 from tui.client.client import Client
 from tui.model.fleet.incident import Incident, console_events, records, samples_of
@@ -75,10 +73,12 @@ class RecordedLink:
     def _events(self) -> list[Event]:
         return console_events(self._incident)
 
-    async def call(self, method: Method[Request, Response], request: Request, timeout_s: float) -> Response:
+    async def call[Request, Response](
+        self, method: Method[Request, Response], request: Request, timeout_s: float
+    ) -> Response:
         return method.decode_response(self._call(method.name, to_wire(request)))
 
-    async def stream(
+    async def stream[Request, Response](
         self, method: StreamMethod[Request, Response], request: Request
     ) -> AsyncIterator[Response]:
         async for item in self._stream(method.name, to_wire(request)):

@@ -3,8 +3,6 @@
 Starting the process doesn't block, so the console can draw its screen before the node has joined.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -14,15 +12,17 @@ import subprocess
 from collections.abc import Sequence
 from itertools import chain
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from agent.system.home import Home
 from agent.system.home.spawn import last_log_line, run_entry_of, shared_options, start_node
 from discovery.error_log import log_and_ignore
 from discovery.errors import LocalError, Unreachable
-
-if TYPE_CHECKING:
-    from tui.client.client import Client
+lazy from agent.mesh.admission.access_file import AccessFile
+lazy from agent.system.home.own_keys import key_fingerprint
+lazy from agent.system.runtime.event_log import wall_ms
+lazy from tui.client.client import Client
+lazy from tui.client.dial.connect import attach_entry
+lazy from tui.keys.known_hosts import KnownHosts
 
 logger = logging.getLogger(__name__)
 
@@ -69,7 +69,6 @@ class ConsoleNode:
         """
         if self.process is None or self.process.poll() is not None:
             self.start()
-        from tui.client.dial.connect import attach_entry
 
         process = self.process
         assert process is not None
@@ -115,11 +114,6 @@ def can_join(home: Home, mesh: str) -> bool:
     The node signs its own admission with the operator key in `home`, which must be an admin's. It accepts only hosts whose
     admission is stored in `home`, and the hosts of an upgraded mesh have none until they are deployed again.
     """
-    from agent.mesh.admission.access_file import AccessFile
-    from agent.system.home.own_keys import key_fingerprint
-    from agent.system.runtime.event_log import wall_ms
-    from tui.keys.known_hosts import KnownHosts
-
     with log_and_ignore(logger, "reading the access set", LocalError):
         access = AccessFile(home, mesh).read()
         members = access.state.members

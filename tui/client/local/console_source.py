@@ -5,19 +5,16 @@ the console also joins as a node, to show other operators that it is open. In a 
 own node supplies the data. The console starts no node that the mesh wouldn't admit.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from agent.system.home import Home
 from agent.system.linux import IS_LINUX
 from tui.client.local.console_node import ConsoleNode, can_join, start_console_nodes, stop_console_nodes
-
-if TYPE_CHECKING:
-    from tui.client.client import Client
+lazy from tui.client.client import Client
+lazy from tui.client.meshes.attach_meshes import attach_configured
+lazy from tui.client.meshes.mesh_dialer import MeshDialer
 
 logger = logging.getLogger(__name__)
 
@@ -54,9 +51,6 @@ class ConsoleSource:
     async def connect(self) -> Client:
         if not self._known_meshes:
             return await self._nodes[0].connect()
-        from tui.client.meshes.attach_meshes import attach_configured
-        from tui.client.meshes.mesh_dialer import MeshDialer
-
         dialer = MeshDialer(self._home, self._operator_key)
         client = await attach_configured(
             dialer, dialer.read_config(), self._own_meshes if self._may_join else ()

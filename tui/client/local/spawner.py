@@ -4,7 +4,7 @@ A started node runs in a session of its own, so it outlives the process that sta
 permissions on that node.
 """
 
-from __future__ import annotations
+from __future__ import annotations  # noqa: TID251
 
 import asyncio
 import contextlib
@@ -13,22 +13,35 @@ import subprocess
 import threading
 import time
 from collections.abc import Sequence
-from dataclasses import dataclass
 from itertools import chain
 from pathlib import Path
-from typing import TYPE_CHECKING, TypedDict
+from typing import TypedDict
 
 import msgspec
 
 from discovery.errors import LocalError, QuarterdeckError, Unreachable
-
-if TYPE_CHECKING:
-    from agent.protocol.api.nodes import Hello
-    from agent.system.home import Home, RunEntry
-    from agent.system.home.spawn import NodeSlot, SpawnedNode
-    from agent.views.fleet.node_row import NodeRow
-    from discovery.identity import Identity
-    from tui.client.client import Client
+lazy from agent.protocol.api.nodes import Hello
+lazy from agent.system.home import Home, RunEntry
+lazy from agent.system.home.hanging import Hanging, is_hanging, kill_and_restart
+lazy from agent.system.home.last_options import LastOptions
+lazy from agent.system.home.spawn import (
+    NodeSlot,
+    SpawnedNode,
+    SpawnRegistry,
+    free_slot,
+    identity_of,
+    last_log_line,
+    node_folders,
+    register,
+    run_entry_of,
+    shared_options,
+    start_node,
+)
+lazy from agent.system.linux import require_linux
+lazy from agent.views.fleet.node_row import NodeRow
+lazy from discovery.identity import Identity, id_text
+lazy from tui.client.client import Client
+lazy from tui.client.dial.connect import BUSY_TIMEOUT_S, attach_entry
 
 logger = logging.getLogger(__name__)
 
@@ -47,8 +60,7 @@ class SpawnFailed(LocalError):
         self.status = status
 
 
-@dataclass
-class StartedNode:
+class StartedNode(msgspec.Struct):
     """A node process that was started. `id` and `name` are empty for a console, which chooses them itself."""
 
     home: Home
@@ -69,9 +81,6 @@ class StartedNode:
 
 def slot_in_home(home: Home, mesh: str, kind: str, node_id: str) -> NodeSlot | None:
     """Returns the mesh, kind and state folder of the node with this id, or None if its state isn't in `home`."""
-    from agent.system.home.spawn import NodeSlot, node_folders
-    from discovery.identity import id_text
-
     for folder, node in node_folders(home, mesh):
         if id_text(node) == node_id:
             return NodeSlot(mesh, kind, folder, None if folder == kind else folder)
@@ -94,11 +103,6 @@ def start(
     Raises LocalError if this machine has no key for the mesh, if the kind or name is invalid, or if the node is
     already running.
     """
-    from agent.system.home.hanging import Hanging, is_hanging
-    from agent.system.home.spawn import free_slot, identity_of, register, start_node
-    from agent.system.linux import require_linux
-    from discovery.identity import id_text
-
     require_linux("a new node")
     slot = slot or free_slot(home, mesh, kind, name)
     if mesh not in home.meshes():
@@ -134,9 +138,6 @@ def _start_options(
     An existing node keeps the options of its last start, unless `tags`, `workstation` or an environment variable
     overrides them.
     """
-    from agent.system.home.last_options import LastOptions
-    from agent.system.home.spawn import shared_options
-
     inherited = LastOptions.read(home.node_dir(mesh, slot.node))
     is_new_node = inherited.kind is None
     # A new node listens like the other local nodes. A workstation listens on all addresses, because hosts join it.
@@ -167,9 +168,6 @@ async def wait_until_ready(started: StartedNode, timeout_s: float = READY_TIMEOU
 
     Raises SpawnFailed, with the last log line, if the node exits first.
     """
-    from agent.system.home.spawn import last_log_line, run_entry_of
-    from tui.client.dial.connect import BUSY_TIMEOUT_S, attach_entry
-
     process = started.process
     log = started.log
     with contextlib.suppress(TimeoutError):
@@ -192,8 +190,6 @@ async def wait_until_ready(started: StartedNode, timeout_s: float = READY_TIMEOU
 
 def _register_ready(started: StartedNode, entry: RunEntry, hello: Hello) -> ReadyNode:
     """Records the address of a node that has finished starting, and returns the node's description for the user."""
-    from agent.system.home.spawn import register
-
     pid = started.process.pid
     if started.identity is not None:
         register(
@@ -217,9 +213,6 @@ async def restart_hanging(
 
     Raises SpawnFailed or Unreachable if the node doesn't come back, and passes on the errors of `kill_and_restart`.
     """
-    from agent.system.home.hanging import kill_and_restart
-    from agent.system.home.spawn import SpawnRegistry, last_log_line
-
     slot = slot_in_home(home, entry.mesh, entry.kind, entry.id)
     if slot is None:
         raise LocalError(f"{entry.name}: its folder is gone; kill its process with `kill -9 {entry.pid}`")
@@ -253,9 +246,6 @@ async def _probe_restarted(
 
     On success, also updates `registered`, the node's entry in the spawn registry.
     """
-    from agent.system.home.spawn import SpawnRegistry
-    from tui.client.dial.connect import attach_entry
-
     for new in home.running():
         if new.id != old.id or new.pid == old.pid:
             continue
@@ -286,8 +276,7 @@ def mesh_choices(meshes: list[str]) -> str:
     return f"specify one with --mesh; this machine has {', '.join(meshes)}"
 
 
-@dataclass
-class Spawner:
+class Spawner(msgspec.Struct):
     """Starts and restarts local nodes for the console. With `ends_with_caller`, they exit when the console does."""
 
     home: Home
@@ -309,8 +298,6 @@ class Spawner:
 
     async def restart(self, entry: RunEntry) -> ReadyNode:
         """Kills and restarts a hung node. Raises LocalError if the node still responds."""
-        from agent.system.home.hanging import is_hanging
-
         if not await asyncio.to_thread(is_hanging, entry):
             raise LocalError(
                 f"{entry.name}: process {entry.pid} still responds; try again when it has exited"

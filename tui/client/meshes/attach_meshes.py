@@ -1,7 +1,5 @@
 """Connects to the meshes that a command or the console covers, and decides how long to wait for slow ones."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """Chooses the agent that serves the requests for one mesh: a local agent if possible, otherwise a remote host."""
 
-from __future__ import annotations
-
 import asyncio
 import getpass
 import logging
@@ -23,6 +21,11 @@ from tui.client.meshes.mesh_config import local_agents
 from tui.client.meshes.mesh_requests import cancel_all
 from tui.keys.known_agents import KnownAgents
 from tui.keys.known_hosts import KnownHosts
+lazy from agent.system.home.other_agents import other_agents, starting_agent
+lazy from tui.client.dial.any_host import attach_any
+lazy from tui.client.dial.host_agent import attach_to_host
+lazy from tui.client.dial.mesh_relay import MeshRelay
+lazy from tui.client.dial.nearby_agents import attach_nearby
 
 logger = logging.getLogger(__name__)
 
@@ -117,10 +120,6 @@ class AgentChooser:
 
     async def _attach_non_local(self, mesh: str | None) -> Client | None:
         """Connects to this host's system-wide agent or to a remote agent. Returns None if neither is found."""
-        from tui.client.dial.host_agent import attach_to_host
-        from tui.client.dial.mesh_relay import MeshRelay
-        from tui.client.dial.nearby_agents import attach_nearby
-
         home = self.home
         # A user without any configuration may be logged in to a managed host, as a member of the agent's group.
         is_unconfigured = mesh is None and not home.meshes() and not KnownAgents(home).addresses()
@@ -135,8 +134,6 @@ class AgentChooser:
 
         If no host responds, returns `client`, which is marked read-only unless its agent still lists a running host.
         """
-        from tui.client.dial.any_host import attach_any
-
         try:
             if await reaches_a_host(client):
                 return client
@@ -175,8 +172,6 @@ class AgentChooser:
 
     async def _attach_upgraded_host(self, client: Client) -> Client | None:
         """Connects to a host that runs this version and accepts admin commands. Returns None if none is known."""
-        from tui.client.dial.any_host import attach_any
-
         ids = {
             row.id
             for row in await client.nodes(client.mesh)
@@ -243,8 +238,6 @@ def no_agent_text(home: Home, start: str) -> str:
 
     The message says how to reach any other agent on this machine. `start` is the advice on how to start an agent.
     """
-    from agent.system.home.other_agents import other_agents, starting_agent  # late: imports psutil
-
     pid = starting_agent(home)
     if pid is not None:
         return f"the agent on this machine (process {pid}) is still starting; try again in a moment"

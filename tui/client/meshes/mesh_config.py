@@ -1,7 +1,5 @@
 """Reads from this machine's files which meshes it is configured for. Makes no network request."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from agent.system.home import Home, RunEntry

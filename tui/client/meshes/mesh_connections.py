@@ -1,20 +1,15 @@
 """A connection pool with one connection per mesh, which also stores the last error of each unreachable mesh."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time
-from typing import TYPE_CHECKING
 
 from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError, Refused, Unreachable
 from tui.client.meshes.mesh_requests import cancel_all
 from tui.exit_codes import NOT_AUTHORISED, refusal_status
-
-if TYPE_CHECKING:
-    from tui.client.client import Client
-    from tui.client.meshes.mesh_dialer import MeshDialer
+lazy from tui.client.client import Client
+lazy from tui.client.meshes.mesh_dialer import MeshDialer
 
 logger = logging.getLogger(__name__)
 

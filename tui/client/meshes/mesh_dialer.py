@@ -1,7 +1,5 @@
 """Connects to one mesh: at a local agent, at a known host, or at a node that the mesh directory lists."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
@@ -16,12 +14,14 @@ from tui.client.dial.stored_access import Origin
 from tui.client.meshes.mesh_agent import AgentChooser
 from tui.client.meshes.mesh_config import MeshConfig, local_agents, read_mesh_config
 from tui.keys.known_hosts import KnownHost, KnownHosts
+lazy from tui.client.dial.any_host import attach_any
+lazy from tui.client.dial.mesh_relay import MeshRelay, host_of_row
 
 logger = logging.getLogger(__name__)
 
 CANDIDATES_MAX = 4
 """Maximum number of a mesh's published nodes to try before the mesh counts as unreachable."""
-OpenClients = Callable[[], Sequence[Client]]
+type OpenClients = Callable[[], Sequence[Client]]
 
 
 @dataclass
@@ -93,9 +93,6 @@ class MeshDialer:
         raise Unreachable(f"mesh {mesh}: no running node is known")
 
     async def _connect_to_hosts(self, mesh: str, hosts: Sequence[KnownHost], relays: OpenClients) -> Client:
-        from tui.client.dial.any_host import attach_any
-        from tui.client.dial.mesh_relay import MeshRelay
-
         if not hosts:
             raise Unreachable(f"mesh {mesh}: no running node is known")
         relay = MeshRelay(self.home, self.operator_key, mesh, relays)
@@ -113,8 +110,6 @@ class MeshDialer:
 
 
 def _hosts_of_rows(mesh: str, rows: Sequence[ListedNode]) -> list[KnownHost]:
-    from tui.client.dial.mesh_relay import host_of_row
-
     hosts = (host_of_row(mesh, row) for row in rows)
     by_id = {host.id: host for host in hosts if host is not None}
     return list(by_id.values())[:CANDIDATES_MAX]

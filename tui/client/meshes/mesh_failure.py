@@ -1,17 +1,12 @@
 """Builds the placeholder rows that tables show for an unreachable mesh, from the hosts stored on this machine."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from discovery.errors import QuarterdeckError
 from discovery.member import addr_text
 from tui.client.meshes.mesh_connections import is_denied
 from tui.model.fleet.merged_rows import MeshFailure
-
-if TYPE_CHECKING:
-    from agent.protocol.api.lists import Row
-    from tui.client.meshes.mesh_dialer import MeshDialer
+lazy from agent.protocol.api.lists import Row
+lazy from agent.rpc.nodes.member_rows import spawned_row
+lazy from tui.client.meshes.mesh_dialer import MeshDialer
 
 
 def describe_failure(dialer: MeshDialer, mesh: str, error: QuarterdeckError | None) -> MeshFailure:
@@ -21,7 +16,6 @@ def describe_failure(dialer: MeshDialer, mesh: str, error: QuarterdeckError | No
     """
     if error is None:
         return MeshFailure("connecting", "")
-    from agent.rpc.nodes.member_rows import spawned_row  # slow to import, and needed only now
 
     rows: list[Row] = []
     for host in dialer.known_hosts(mesh):

@@ -1,20 +1,16 @@
 """Sends one request to several meshes concurrently."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterable
 from dataclasses import dataclass, field
-from typing import Generic, TypeVar
 
 from agent.protocol.unanswered import Unanswered, mesh_source
 from discovery.error_log import log_error
 from discovery.errors import QuarterdeckError, Refused
 
 logger = logging.getLogger(__name__)
-T = TypeVar("T")
 
 FIRST_PARTIAL_S = 0.25
 """Time to wait for all meshes before a partial result is shown."""
@@ -23,7 +19,7 @@ NEXT_PARTIAL_S = 1.0
 
 
 @dataclass
-class MeshResponses(Generic[T]):
+class MeshResponses[T]:
     """The results and errors of a request to several meshes, by mesh name, and the meshes that haven't responded yet."""
 
     results: dict[str, T] = field(default_factory=dict)
@@ -41,7 +37,7 @@ class MeshResponses(Generic[T]):
         return missing
 
 
-async def request_from_meshes(
+async def request_from_meshes[T](
     meshes: Iterable[str],
     request: Callable[[str], Awaitable[T]],
     on_partial: Callable[[MeshResponses[T]], None] | None = None,
@@ -71,7 +67,7 @@ async def request_from_meshes(
     return responses
 
 
-def _responses_so_far(tasks: dict[str, asyncio.Task[T]]) -> MeshResponses[T]:
+def _responses_so_far[T](tasks: dict[str, asyncio.Task[T]]) -> MeshResponses[T]:
     responses = MeshResponses[T]()
     for mesh, task in tasks.items():
         if not task.done():
@@ -84,7 +80,7 @@ def _responses_so_far(tasks: dict[str, asyncio.Task[T]]) -> MeshResponses[T]:
     return responses
 
 
-async def merge_streams(streams: Collection[AsyncGenerator[T, None]]) -> AsyncGenerator[T, None]:
+async def merge_streams[T](streams: Collection[AsyncGenerator[T]]) -> AsyncGenerator[T]:
     """Yields the items of all streams as they arrive. An error in one stream ends all."""
     reads = {asyncio.ensure_future(anext(stream)): stream for stream in streams}
     try:
@@ -102,7 +98,7 @@ async def merge_streams(streams: Collection[AsyncGenerator[T, None]]) -> AsyncGe
             await stream.aclose()
 
 
-async def cancel_all(tasks: Collection[asyncio.Future[T]]) -> None:
+async def cancel_all[T](tasks: Collection[asyncio.Future[T]]) -> None:
     """Cancels tasks, waits until they have ended, and logs any exceptions that they raised."""
     for task in tasks:
         task.cancel()

@@ -4,13 +4,11 @@ A mesh has no rights in another, so the client logs in to each mesh. It joins th
 or a mesh over that mesh's connection. Any other request goes to the primary mesh: the first one that is connected.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, TypeVar, cast
+from typing import cast
 
 from msgspec.structs import replace
 
@@ -27,13 +25,13 @@ from agent.protocol.api.nodes import (
 )
 from agent.protocol.api.operations import CHALLENGE, KNOWN_KEYS, OP
 from agent.protocol.api.watch import WATCH, WatchFrame
-from agent.protocol.lists.list_spec import ListSpec, R
+from agent.protocol.lists.list_spec import Listed, ListSpec
 from agent.protocol.lists.listing import PENDING, Listing, Query
 from agent.text.formatting import mappings
 from discovery.errors import LinkClosed, QuarterdeckError, Refused, Unreachable
 from discovery.identity import Identity
 from discovery.links import Link
-from discovery.rpc import Method, Request, Response, StreamMethod, to_wire
+from discovery.rpc import Method, StreamMethod, to_wire
 from tui.client.all_nodes import all_nodes, first_frame
 from tui.client.client import CALL_TIMEOUT_S, Client, PrintLine
 from tui.client.meshes.mesh_config import MeshConfig
@@ -44,16 +42,13 @@ from tui.client.meshes.silent_mesh import await_unless_mesh_down
 from tui.client.meshes.watch_streams import WatchStreams
 from tui.model.fleet.merged_frames import FrameMerger
 from tui.model.fleet.merged_rows import MeshFailure, is_own_event, merge_mesh_rows, merge_node_rows
-
-if TYPE_CHECKING:
-    from agent.chain.admin.access_set import AccessSet
-    from agent.protocol.api.audit import AuditLog
-    from agent.protocol.api.node_page import NodePage
-    from agent.protocol.api.past import PastFrame
-    from agent.protocol.api.search import SearchRequest, SearchResponse
+lazy from agent.chain.admin.access_set import AccessSet
+lazy from agent.protocol.api.audit import AuditLog
+lazy from agent.protocol.api.node_page import NodePage
+lazy from agent.protocol.api.past import PastFrame
+lazy from agent.protocol.api.search import SearchRequest, SearchResponse
 
 logger = logging.getLogger(__name__)
-T = TypeVar("T")
 
 NODE_KEYS = ("target", "node", "id")
 """Request parameters that can contain a node id, and so determine the mesh to which the request is sent."""
@@ -201,7 +196,7 @@ class MultiMeshClient(Client):
             return await self.closest_to(mesh)
         return self._primary
 
-    async def call(
+    async def call[Request, Response](
         self,
         method: Method[Request, Response],
         request: Request,
@@ -223,7 +218,7 @@ class MultiMeshClient(Client):
             return await super().last(name, mesh, whole_report=whole_report)
         return await self._look_up(name, lambda client: client.last(name, mesh, whole_report=whole_report))
 
-    async def _look_up(self, name: str, request: Callable[[Client], Awaitable[T]]) -> T:
+    async def _look_up[T](self, name: str, request: Callable[[Client], Awaitable[T]]) -> T:
         """Sends a lookup by node name to each connected mesh in turn, and returns the first match."""
         self.check_name(name)
         unknown: list[Refused] = []
@@ -266,14 +261,14 @@ class MultiMeshClient(Client):
         for row in rows:
             self.mesh_of[str(row.get("id"))] = str(row.get("mesh"))
 
-    async def stream(
+    async def stream[Request, Response](
         self, method: StreamMethod[Request, Response], request: Request
-    ) -> AsyncGenerator[Response, None]:
+    ) -> AsyncGenerator[Response]:
         name = method.name
         params = _params_of(request)
         is_for_all = not any(params.get(key) for key in ("mesh", *NODE_KEYS))
         has_several = len(self.followed) > 1
-        items: AsyncGenerator[object, None]
+        items: AsyncGenerator[object]
         if is_for_all and name == WATCH.name and (has_several or self.follows_directory):
             items = WatchStreams(self, WATCH.decode_request(params)).frames()
         elif is_for_all and name == FOLLOW.name and has_several:
@@ -299,7 +294,7 @@ class MultiMeshClient(Client):
         """
         return list(dict.fromkeys([*await self.mesh_names(), *await self._listed_meshes()]))
 
-    async def _request_followed(self, request: Callable[[Client], Awaitable[T]]) -> MeshResponses[T]:
+    async def _request_followed[T](self, request: Callable[[Client], Awaitable[T]]) -> MeshResponses[T]:
         async def request_from(mesh: str) -> T:
             return await request(await self.in_mesh(mesh))
 
@@ -307,7 +302,7 @@ class MultiMeshClient(Client):
         self._raise_lost_link(responses)
         return responses
 
-    def _raise_lost_link(self, responses: MeshResponses[T]) -> None:
+    def _raise_lost_link[T](self, responses: MeshResponses[T]) -> None:
         """Raises LinkClosed if a connection broke during a request, so that the command is retried with another host.
 
         Does nothing in the console, which reconnects by itself.
@@ -316,7 +311,7 @@ class MultiMeshClient(Client):
             if isinstance(error, LinkClosed) and not self.follows_directory:
                 raise error
 
-    def _describe_failures(self, responses: MeshResponses[T]) -> dict[str, MeshFailure]:
+    def _describe_failures[T](self, responses: MeshResponses[T]) -> dict[str, MeshFailure]:
         dialer = self.connections.dialer
         return {mesh: describe_failure(dialer, mesh, error) for mesh, error in responses.errors.items()}
 
@@ -324,7 +319,7 @@ class MultiMeshClient(Client):
         responses = await self._request_followed(lambda client: client.meshes())
         return merge_mesh_rows(responses.results, self._describe_failures(responses))
 
-    async def parts(
+    async def parts[Request, Response](
         self, method: StreamMethod[Request, Response], request: Request, timeout_s: float | None = None
     ) -> list[Response]:
         if method.name != NODES.name:
@@ -385,7 +380,7 @@ class MultiMeshClient(Client):
             events += [event for event in mesh_events if is_own_event(event, mesh, list(responses.results))]
         return sorted(events, key=lambda event: event.get("at_ms") or 0)[-limit:]
 
-    async def _follow_events(self, mesh: str, request: EventsRequest) -> AsyncGenerator[Event, None]:
+    async def _follow_events(self, mesh: str, request: EventsRequest) -> AsyncGenerator[Event]:
         """Waits until `mesh` is reachable, then yields its events. Raises LinkClosed when the stream ends."""
         client = None
         while client is None:
@@ -400,21 +395,21 @@ class MultiMeshClient(Client):
                     yield event
         raise LinkClosed(f"{client.name} closed the connection")
 
-    async def _search(self, request: SearchRequest) -> AsyncGenerator[SearchResponse, None]:
+    async def _search(self, request: SearchRequest) -> AsyncGenerator[SearchResponse]:
         is_for_all = not request.get("mesh") and await self._spans_meshes()
         responses = self._search_all(request) if is_for_all else super()._search(request)
         async with contextlib.aclosing(responses):
             async for response in responses:
                 yield response
 
-    async def _search_all(self, request: SearchRequest) -> AsyncGenerator[SearchResponse, None]:
+    async def _search_all(self, request: SearchRequest) -> AsyncGenerator[SearchResponse]:
         """Searches all meshes concurrently.
 
         In each yielded result, `waiting` is the total number of pending responses.
         """
         waiting = dict.fromkeys(await self._covered_meshes(), 1)
 
-        async def search_in(mesh: str) -> AsyncGenerator[SearchResponse, None]:
+        async def search_in(mesh: str) -> AsyncGenerator[SearchResponse]:
             try:
                 client = await await_unless_mesh_down(self.connections, mesh, self._client_for(mesh))
                 async with contextlib.aclosing(client._search({**request, "mesh": mesh})) as parts:
@@ -454,10 +449,10 @@ class MultiMeshClient(Client):
         client = await self.in_mesh(mesh or self.mesh)
         return await client.audit(mesh, offset, with_bytes)
 
-    async def fetch(self, spec: ListSpec[R], query: Query | None = None) -> Listing[R]:
+    async def fetch[R: Listed](self, spec: ListSpec[R], query: Query | None = None) -> Listing[R]:
         return await self.fetch_progressively(spec, query or Query(), None)
 
-    async def fetch_progressively(
+    async def fetch_progressively[R: Listed](
         self, spec: ListSpec[R], query: Query, on_partial: Callable[[Listing[R]], None] | None
     ) -> Listing[R]:
         can_be_forwarded = spec.other_meshes is not None
@@ -496,7 +491,7 @@ def _params_of(request: object) -> Mapping[str, object]:
     return params if isinstance(params, dict) else {}
 
 
-def _join_listings(responses: MeshResponses[Listing[R]]) -> Listing[R]:
+def _join_listings[R: Listed](responses: MeshResponses[Listing[R]]) -> Listing[R]:
     failed: Listing[R] = Listing(missing=responses.missing())
     listing: Listing[R] = Listing.join(*responses.results.values(), failed)
     listing.more_by_mesh = {mesh: each.more for mesh, each in responses.results.items()}

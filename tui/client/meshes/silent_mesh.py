@@ -4,21 +4,16 @@ Two conditions must hold: no agent of the mesh responds to this machine, and ano
 periodic summaries. The first alone could be a slow login, and the second alone a broken link between the sites.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any
 
 from discovery.errors import QuarterdeckError, Unreachable
 from tui.client.meshes.mesh_requests import cancel_all
-
-if TYPE_CHECKING:
-    from tui.client.meshes.mesh_connections import MeshConnections
+lazy from tui.client.meshes.mesh_connections import MeshConnections
 
 logger = logging.getLogger(__name__)
-T = TypeVar("T")
 
 NO_RESPONSE = "no host responded in time"
 FIRST_RESPONSE_S = 3.0
@@ -28,7 +23,7 @@ OVERDUE_MS = 4_000
 POLL_S = 0.5
 
 
-async def await_unless_mesh_down(connections: MeshConnections, mesh: str, request: Awaitable[T]) -> T:
+async def await_unless_mesh_down[T](connections: MeshConnections, mesh: str, request: Awaitable[T]) -> T:
     """Awaits a request to `mesh`. Cancels the request and raises Unreachable as soon as the mesh appears to be down."""
     if connections.get(mesh) is not None:
         return await request

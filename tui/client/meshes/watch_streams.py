@@ -1,13 +1,13 @@
 """Merges the live node updates (`watch` streams) of several meshes, and reconnects to each mesh independently."""
 
-from __future__ import annotations
+from __future__ import annotations  # noqa: TID251
 
 import asyncio
 import contextlib
 import logging
 import time
 from collections.abc import AsyncGenerator, Mapping, Sequence
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 from agent.protocol.api.meshes import MeshInfo
 from agent.protocol.api.watch import WATCH, WatchFrame, WatchRequest
@@ -16,11 +16,9 @@ from tui.client.all_nodes import FIRST_FRAME_TIMEOUT_S
 from tui.client.meshes.mesh_failure import describe_failure
 from tui.client.meshes.mesh_requests import cancel_all
 from tui.model.fleet.merged_frames import FrameMerger
-
-if TYPE_CHECKING:
-    from tui.client.client import Client
-    from tui.client.meshes.mesh_config import MeshConfig
-    from tui.client.meshes.mesh_connections import MeshConnections
+lazy from tui.client.client import Client
+lazy from tui.client.meshes.mesh_config import MeshConfig
+lazy from tui.client.meshes.mesh_connections import MeshConnections
 
 logger = logging.getLogger(__name__)
 
@@ -66,7 +64,7 @@ class WatchStreams:
         self._changed = asyncio.Event()
         self._config_read_at = time.monotonic()
 
-    async def frames(self) -> AsyncGenerator[WatchFrame, None]:
+    async def frames(self) -> AsyncGenerator[WatchFrame]:
         """Yields the merged node table updates of all meshes.
 
         Raises when the last connection to a configured mesh is lost.
@@ -190,9 +188,7 @@ class WatchStreams:
         self._changed.set()
 
 
-async def _next_frame(
-    agent: Client, frames: AsyncGenerator[WatchFrame, None], timeout_s: float
-) -> WatchFrame:
+async def _next_frame(agent: Client, frames: AsyncGenerator[WatchFrame], timeout_s: float) -> WatchFrame:
     try:
         async with asyncio.timeout(timeout_s):
             return await anext(frames)

@@ -1,7 +1,5 @@
 """Builds the remote command that opens a shell in a container or a folder, to run through the operator's own ssh login."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 

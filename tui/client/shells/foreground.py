@@ -1,7 +1,5 @@
 """Runs a program, such as ssh, in the foreground of the console's terminal."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

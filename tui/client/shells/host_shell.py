@@ -3,8 +3,6 @@
 Used by `qd ssh` and by the console's shell key (`tui.console.suspend`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os
@@ -15,7 +13,6 @@ import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from agent.protocol.api.operations import TargetRequest
 from agent.protocol.api.sshd import CONNECT, SSHD
@@ -37,11 +34,10 @@ from tui.client.ssh.openssh import (
 )
 from tui.client.ssh.ssh_failure import changed_key_text, reject_changed_key_options
 from tui.keys.known_hosts import KnownHosts, SshLogin
-
-if TYPE_CHECKING:
-    from agent.protocol.lists.nodes import ListedNode
-    from discovery.links import Tunnel
-    from tui.client.client import Client
+lazy from agent.protocol.lists.nodes import ListedNode
+lazy from discovery.links import Tunnel
+lazy from discovery.links.host_key import host_key_at
+lazy from tui.client.client import Client
 
 logger = logging.getLogger(__name__)
 
@@ -294,8 +290,6 @@ async def _probe_sshd(row: ListedNode, pin: HostKeyFile) -> tuple[Addr, str] | N
     Returns None if nothing responds, or if the key differs from the pinned key. Without a pinned key any key passes,
     because ssh then checks it against the operator's known_hosts.
     """
-    from discovery.links.host_key import host_key_at
-
     try:
         addr = (host_port(row.addr or "")[0], pin.port)
         if pin.is_recently_verified:

@@ -4,8 +4,6 @@ A shared connection can end at another host. RemoteCommand replaces the command.
 ForkAfterAuthentication take away the command's input or output. LocalCommand runs a program that may never exit.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 import shlex

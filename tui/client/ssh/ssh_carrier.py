@@ -5,8 +5,6 @@ needs neither root nor an sshd that forwards ports. The bytes are the same as on
 key and authenticates the operator's key, and the ssh login grants no role.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -1,14 +1,12 @@
 """Turns the error output of ssh into the cause of a failed login and advice on how to fix it. Does no I/O."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from typing import Literal, NamedTuple
 
 from discovery.text import clean
 
-Cause = Literal["denied", "host_key", "dropped", "unreachable"]
+type Cause = Literal["denied", "host_key", "dropped", "unreachable"]
 """The category of an ssh failure.
 
 `dropped` means that sshd closed the connection before the login, as it does when busy (MaxStartups).

@@ -1,7 +1,5 @@
 """Saved views. The file has one bookmark per line: a locator, or `NAME = LOCATOR`."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The `/` filter and the `:` command line, with completion and bookmarks."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 
@@ -23,7 +21,7 @@ ALIASES = {
 }
 """Commands of k9s and vi, and the equivalent view or action."""
 
-Completion = tuple[str, str]
+type Completion = tuple[str, str]
 """The completed text and its description."""
 
 

@@ -1,7 +1,5 @@
 """Decides which operations the console offers, and opens the confirmation dialog for each kind of target."""
 
-from __future__ import annotations
-
 from agent.protocol.ops.job_args import JobRef
 from agent.protocol.ops.message import VERBS
 from agent.protocol.ops.op_args import Ack, Service, Silence, Unit
@@ -15,6 +13,7 @@ from tui.console.ops.read_only_hosts import refusal_of_all
 from tui.console.ops.run_ops import RunOps
 from tui.console.overlays import Overlays
 from tui.ops.permissions import Permissions
+lazy from tui.console.ops import alert_ops, job_ops, node_ops, service_ops
 
 
 class ConsoleOps:
@@ -38,8 +37,6 @@ class ConsoleOps:
 
         `action_id` distinguishes actions with the same verb: `patch` and `reboot` both have the verb `job`.
         """
-        from tui.console.ops import alert_ops, job_ops, node_ops, service_ops
-
         refusal = self.refusal()
         # `run` is refused after its prompt, because the letters of the command would otherwise act as console keys.
         if not refusal and verb != "run":

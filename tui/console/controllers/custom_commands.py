@@ -1,7 +1,5 @@
 """Runs the user's own commands on the selected row, in the terminal."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -17,6 +15,9 @@ from tui.console.keymap import Action
 from tui.console.navigator import Navigator
 from tui.console.suspend import Suspend
 from tui.model.ops.command_config import CustomCommand, fill_program, read_commands
+lazy from tui.client.shells.foreground import run_in_terminal
+lazy from tui.client.ssh.openssh import without_sharing
+lazy from tui.model.services.compose_projects import ProjectRow, expand_projects
 
 NODE_FIELDS = ("ip", "port", "host")
 """Additional fields of every row that belongs to a node."""
@@ -93,8 +94,6 @@ class CustomCommands:
 
         A Compose project counts as one row per container.
         """
-        # Imported late, because the first screen doesn't need it.
-        from tui.model.services.compose_projects import ProjectRow, expand_projects
 
         view = self._navigator.current
         table = getattr(view, "table", None)
@@ -134,9 +133,6 @@ class CustomCommands:
 
 def _run_and_wait(command: CustomCommand, argv: list[str]) -> int:
     """Runs the command. With `wait`, keeps its output on the terminal until the user presses Enter."""
-    from tui.client.shells.foreground import run_in_terminal
-    from tui.client.ssh.openssh import without_sharing
-
     status = run_in_terminal(without_sharing(argv))
     if command.wait:
         print(f"\n{command.title}: exit status {status}. Enter returns to the console.", end="", flush=True)

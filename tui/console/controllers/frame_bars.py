@@ -1,7 +1,5 @@
 """The bars around the views: which of them have room, and what a click on one does."""
 
-from __future__ import annotations
-
 from textual.app import App
 
 from tui.console.context import ConsoleContext

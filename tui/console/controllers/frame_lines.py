@@ -1,7 +1,5 @@
 """The lines around a view: header, banner, messages, footer."""
 
-from __future__ import annotations
-
 from textual.app import App
 
 from agent.text import formatting

@@ -1,7 +1,5 @@
 """Actions that belong to no view. Each is a method named `do_` and the action's id."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
@@ -30,6 +28,13 @@ from tui.console.polls.unconfirmed_poll import UnconfirmedPoll
 from tui.console.spec.spec_editor import SpecEditor
 from tui.console.suspend import Suspend
 from tui.model.ops.op_list import OP_COLUMNS
+lazy from tui.client.shells.container_shell import folder_command
+lazy from tui.console.dialogs.base import Choice
+lazy from tui.console.dialogs.help import Help
+lazy from tui.console.dialogs.menus import Menu, Palette
+lazy from tui.console.dialogs.op_history import OpHistory
+lazy from tui.console.setup.actions import HANDLERS
+lazy from tui.console.setup.flow import SetupFlow
 
 BRIEF_S = 3.0
 """Duration of a message that is outdated as soon as the user moves on."""
@@ -112,9 +117,6 @@ class GlobalActions:
         return getattr(self._navigator.current, name, None) or getattr(self, name, None)
 
     def _run_setup(self, action_id: str) -> None:
-        from tui.console.setup.actions import HANDLERS
-        from tui.console.setup.flow import SetupFlow
-
         refusal = self._ops.refusal()
         if self.ctx.options.visiting:
             refusal = "not available in a console over ssh; use the console on your own machine"
@@ -125,8 +127,6 @@ class GlobalActions:
         HANDLERS[action_id](flow)
 
     def do_shell(self) -> None:
-        from tui.client.shells.container_shell import folder_command
-
         view = self._navigator.current
         rows = view.chosen_nodes()
         host_ids = {row.id for row in rows}
@@ -202,8 +202,6 @@ class GlobalActions:
         self.node_start.ask()
 
     def do_ops(self) -> None:
-        from tui.console.dialogs.op_history import OpHistory
-
         ctx = self.ctx
         export = partial(Exporter(ctx).ask, self._ops_export)
         ctx.post(OpenDialog(OpHistory(ctx.sent_ops, ctx.now, ctx.wall_ms, export)))
@@ -263,8 +261,6 @@ class GlobalActions:
         Exporter(self.ctx).ask(view.shown_rows, getattr(view, "save_all", None))
 
     def do_menu(self) -> None:
-        from tui.console.dialogs.menus import Menu
-
         view = self._navigator.current
         available = self.ctx.keymap.of(view.scope())
         for_row = row_actions(available) if self._has_selection() else []
@@ -317,8 +313,6 @@ class GlobalActions:
         return sorted(actions, key=lambda action: action.id in FOR_DAEMONS and not is_in_use)
 
     def do_palette(self) -> None:
-        from tui.console.dialogs.menus import Palette
-
         actions = self._described_actions()
         offered = [action for action in actions if action.id != "palette" and self._ops.offers(action)]
         self.ctx.post(OpenDialog(Palette(self._ranked(offered), self.run)))
@@ -329,8 +323,6 @@ class GlobalActions:
         self._navigator.current.folded(FleetChange(full=True))
 
     def do_help(self) -> None:
-        from tui.console.dialogs.help import Help
-
         ctx = self.ctx
         spec = VIEWS.get(self._navigator.view_name)
         columns = []
@@ -349,7 +341,6 @@ class GlobalActions:
         if not pending:
             exit_console()
             return
-        from tui.console.dialogs.base import Choice
 
         subject = "1 command has" if pending == 1 else f"{pending} commands have"
         consequence = "Commands that were sent continue without the console."

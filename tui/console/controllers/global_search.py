@@ -1,10 +1,7 @@
 """Searches the stored data of all nodes, and opens the view that contains a hit."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
-from typing import TYPE_CHECKING
 
 from agent.protocol.api.search import Hit
 from agent.text.formatting import date
@@ -16,10 +13,10 @@ from tui.console.messages import OpenAppliedSpec, OpenDialog
 from tui.console.navigator import Navigator
 from tui.console.timers import start_timer
 from tui.model.search_results import SearchResults
-
-if TYPE_CHECKING:
-    from tui.client.client import Client
-    from tui.console.screens.base_view import ConsoleView
+lazy from tui.client.client import Client
+lazy from tui.console.dialogs.search_dialog import SearchDialog
+lazy from tui.console.screens.base_view import ConsoleView
+lazy from tui.console.screens.logs import LogsView
 
 VIEW_BY_SOURCE = {
     "event": "events",
@@ -48,8 +45,6 @@ class GlobalSearch:
         self._task: asyncio.Task[None] | None = None
 
     def open(self) -> None:
-        from tui.console.dialogs.search_dialog import SearchDialog
-
         self.ctx.post(OpenDialog(SearchDialog(self)))
 
     def wall_ms(self) -> float:
@@ -95,8 +90,6 @@ class GlobalSearch:
             return
         view = self._navigator.get_view(name)
         if name == "logs":
-            from tui.console.screens.logs import LogsView
-
             assert isinstance(view, LogsView)
             node = hit["node"] or ""
             log = view.log_name(node, node, hit["subject"])

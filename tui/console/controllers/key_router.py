@@ -1,7 +1,5 @@
 """Routes key presses and pasted text to the open dialog or to an action, strictly in order of arrival."""
 
-from __future__ import annotations
-
 import logging
 from dataclasses import dataclass
 

@@ -1,13 +1,13 @@
 """Starts nodes on this machine from the console, and shows placeholder rows until their mesh lists them."""
 
-from __future__ import annotations
+from __future__ import annotations  # noqa: TID251
 
 import asyncio
 import contextlib
 import logging
 from collections.abc import Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from agent.system.install.systemd_unit import NAME as UNIT
 from agent.text import formatting
@@ -22,12 +22,13 @@ from tui.console.navigator import Navigator
 from tui.console.suspend import START, Suspend
 from tui.console.terminal.clipboard import copy
 from tui.model.ops.op_list import OpEntry
-
-if TYPE_CHECKING:
-    from agent.protocol.api.nodes import NodeIdentity
-    from agent.system.home import RunEntry
-    from agent.system.home.spawn import NodeSlot
-    from tui.client.local.spawner import StartedNode
+lazy from agent.protocol.api.nodes import NodeIdentity
+lazy from agent.system.home import RunEntry
+lazy from agent.system.home.spawn import NodeSlot
+lazy from discovery.identity import check_kind
+lazy from tui.client.local.spawner import StartedNode
+lazy from tui.console.dialogs.base import Choice, Command
+lazy from tui.console.dialogs.form import Field, Form
 
 logger = logging.getLogger(__name__)
 
@@ -80,9 +81,6 @@ class NodeStart:
         self._open_spawn_form(meshes, is_temporary=self._spawner.ends_with_caller)
 
     def _open_spawn_form(self, meshes: list[str], *, is_temporary: bool) -> None:
-        from discovery.identity import check_kind
-        from tui.console.dialogs.form import Field, Form
-
         ctx = self.ctx
 
         def check_mesh(mesh: str) -> None:
@@ -140,8 +138,6 @@ class NodeStart:
         return LocalNode(row, slot, process)
 
     def _revive_one(self, row: NodeRow) -> None:
-        from tui.console.dialogs.base import Choice, Command
-
         ctx = self.ctx
         local = self._find_local(row)
         choices = []
@@ -166,8 +162,6 @@ class NodeStart:
         ctx.post(OpenDialog(Choice(f"Start {row.name}", f"{state}. {advice}", choices)))
 
     def _revive_several(self, rows: Sequence[NodeRow]) -> None:
-        from tui.console.dialogs.base import Choice
-
         local_nodes: list[LocalNode] = []
         remote_rows: list[NodeRow] = []
         for row in rows:

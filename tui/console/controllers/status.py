@@ -1,7 +1,5 @@
 """Temporary text below the view: the status message and the Ctrl+C warning."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 QUIT_WINDOW_S = 2.0

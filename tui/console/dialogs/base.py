@@ -1,7 +1,5 @@
 """The dialog frame with its buttons, and the simplest dialogs: text, a question, a list."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Lists with a checkbox in each row. Textual's `SelectionList` shows the state by colour alone, so these use text."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 

@@ -1,7 +1,5 @@
 """The confirmation of an operation, with a live forecast of its effects."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections import Counter

@@ -3,8 +3,6 @@
 They receive key presses as method calls instead of Textual messages, to keep fast input in order (see `overlay`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 
@@ -21,7 +19,7 @@ from discovery.errors import LocalError
 from discovery.text import clean
 from tui.console.widgets.lines import Themed, paint
 
-LineSource = Callable[[int], Sequence[Line]]
+type LineSource = Callable[[int], Sequence[Line]]
 """Returns styled lines for a width in cells."""
 
 INPUT_MAX_CHARS = 500

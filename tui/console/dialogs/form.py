@@ -1,7 +1,5 @@
 """A form dialog: labelled fields, with validation errors below the field."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 

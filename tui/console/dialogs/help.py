@@ -1,9 +1,7 @@
 """The help of a view: a summary of the keys, then every action, filter, symbol and column."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
-from itertools import chain
+from itertools import batched, chain
 
 from textual.app import ComposeResult
 
@@ -24,7 +22,7 @@ TERM_CELLS = 13
 GRID_KEY_CELLS = 5
 GRID_CELLS = 18
 
-Sections = dict[str, list[Line]]
+type Sections = dict[str, list[Line]]
 
 
 class Help(TextDialog):
@@ -105,7 +103,7 @@ class Help(TextDialog):
                 label = f" {action.label} ".ljust(GRID_CELLS - width(key))
                 entries.append([(key, "key"), (label, "text")])
         per_row = max(1, cells // max(map(line_width, entries), default=GRID_CELLS))
-        return [list(chain(*entries[start : start + per_row])) for start in range(0, len(entries), per_row)]
+        return [list(chain(*row)) for row in batched(entries, per_row)]
 
     def _reference(self, cells: int) -> Sections:
         """Returns the help sections on actions, filters, symbols and columns, narrowed by any search text."""

@@ -1,7 +1,5 @@
 """Lists of actions: the menu of the selected row, and the palette of all actions."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from textual.app import ComposeResult

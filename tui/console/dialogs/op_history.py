@@ -1,7 +1,5 @@
 """The operations of this session, each with its full outcome."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

@@ -5,8 +5,6 @@ the opening or closing of a dialog, and reach the view as operations. So an over
 the moment it opens, even before it is mounted, and reports its result through a callback.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from textual import events

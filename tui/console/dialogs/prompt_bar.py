@@ -1,7 +1,5 @@
 """The input line at the bottom of the screen, with history, completions and a pointer to the error."""
 
-from __future__ import annotations
-
 from textual.app import ComposeResult
 from textual.containers import HorizontalGroup
 from textual.widgets import Label, OptionList

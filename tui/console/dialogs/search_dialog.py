@@ -1,7 +1,5 @@
 """The dialog that searches all nodes, and lists the hits as they arrive."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Protocol
 

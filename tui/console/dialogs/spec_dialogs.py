@@ -1,9 +1,6 @@
 """Dialogs for specs: the current text, the preview of a change, and the history."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING
 
 from agent.text.formatting import UNKNOWN, date
 from agent.text.safe_text import elide, pad, width
@@ -14,9 +11,7 @@ from tui.console.dialogs.confirm import warning_lines
 from tui.console.dialogs.controls import paragraph
 from tui.console.dialogs.form import SHORT_FIELD, Field, Form
 from tui.model.spec.spec_change import StoppedDaemons, changed_lines, forecast_lines, text_lines
-
-if TYPE_CHECKING:
-    from agent.protocol.lists.specs import ListedSpec
+lazy from agent.protocol.lists.specs import ListedSpec
 
 SPEC_WIDTH = 124
 OPERATOR_CELLS = 20

@@ -1,7 +1,5 @@
 """Acknowledges and silences the selected alerts, and silences hosts and checks."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Runs a shell command on several hosts in parallel, as `qd run` does, and collects its output."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Sequence

@@ -1,12 +1,9 @@
 """Sends confirmed operations, and records their progress and results."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING
 
 from discovery.error_log import log_error
 from discovery.errors import QuarterdeckError, Unreachable
@@ -16,17 +13,17 @@ from tui.model.ops.op_list import OpEntry
 from tui.model.services.compose_projects import VERBS_NEEDING_DEPENDENCIES, project_id
 from tui.ops.op_result import OpResult, blank_result, outcome_of, skipped_result
 from tui.ops.service_wait import RestartTurns
-
-if TYPE_CHECKING:
-    from agent.protocol.api.node_page import NodePage
-    from agent.views.fleet.node_row import NodeRow
-    from agent.views.lists.daemons import DaemonRow
-    from tui.client.client import Client
+lazy from agent.protocol.api.node_page import NodePage
+lazy from agent.views.fleet.node_row import NodeRow
+lazy from agent.views.lists.daemons import DaemonRow
+lazy from tui.client.client import Client
+lazy from tui.ops.rolling import PendingNode, RollingOp
+lazy from tui.ops.sender import DEFAULT_TIMEOUT_S
 
 logger = logging.getLogger(__name__)
 
-OpArgs = Mapping[str, object]
-SendOp = Callable[["Client", str, str, OpArgs, Callable[[str], None]], Awaitable[OpResult]]
+type OpArgs = Mapping[str, object]
+type SendOp = Callable[["Client", str, str, OpArgs, Callable[[str], None]], Awaitable[OpResult]]
 """Takes client, verb, target id, arguments, and a callback for each stage."""
 MAX_CONCURRENT_OPS = 8
 
@@ -131,9 +128,6 @@ class OpDispatcher:
         self._finish(entry, result)
 
     async def _run_rolling(self, verb: str, entries: Mapping[str, OpEntry], args: OpArgs) -> None:
-        from tui.ops.rolling import PendingNode, RollingOp
-        from tui.ops.sender import DEFAULT_TIMEOUT_S
-
         rolling: RollingOp[PendingNode] = RollingOp(
             verb,
             page=lambda node: self._fetch_page(node.id),

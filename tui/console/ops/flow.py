@@ -1,11 +1,8 @@
 """The steps that all operations share before they are sent: permission check and confirmation."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING
 
 from agent.protocol.ops.message import VERBS
 from agent.text.quantities import DEADLINE_MAX_MS
@@ -18,11 +15,11 @@ from tui.console.ops.read_only_hosts import refuses
 from tui.console.overlays import Overlays
 from tui.console.screens.base_view import ConsoleView
 from tui.ops.permissions import Permissions
-
-if TYPE_CHECKING:
-    from tui.console.dialogs.base import Command
-    from tui.model.ops.blast_radius import Forecast
-    from tui.ops.prepare import Operation, Prepared
+lazy from tui.console.dialogs.base import Command
+lazy from tui.console.dialogs.confirm import Confirm
+lazy from tui.console.ops.preview import LivePreview
+lazy from tui.model.ops.blast_radius import Forecast
+lazy from tui.ops.prepare import HostChoice, Operation, Prepared
 
 logger = logging.getLogger(__name__)
 
@@ -79,10 +76,6 @@ class OpFlow:
 
         `offline` names the marked hosts that the operation skips. `Confirm` describes the other arguments.
         """
-        from tui.console.dialogs.confirm import Confirm
-        from tui.console.ops.preview import LivePreview
-        from tui.ops.prepare import HostChoice
-
         locator = self.view.locator
         host_filter = locator if locator.view in HOST_VIEWS else None
         choice = HostChoice(host_filter, offline, tuple(self._skipped))

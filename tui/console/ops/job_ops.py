@@ -1,7 +1,5 @@
 """Starts jobs on the selected hosts, and pauses, resumes or cancels the selected jobs."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from agent.views.fleet.node_row import NodeRow

@@ -1,7 +1,5 @@
 """Lifecycle and storage operations on the selected nodes, such as drain, update and kill."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Keeps the preview of an operation current while its confirmation is open."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from dataclasses import replace

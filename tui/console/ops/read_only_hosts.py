@@ -1,7 +1,5 @@
 """Finds the selected hosts that would refuse an operation because they are read-only."""
 
-from __future__ import annotations
-
 from agent.protocol.restrictions import READ_ONLY, VERB_EFFECTS, Effect, allows, refusal_reason
 from agent.views.fleet.node_row import NodeRow
 from tui.console.context import ConsoleContext

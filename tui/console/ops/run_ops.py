@@ -1,11 +1,8 @@
 """The `$` key: prompts for a shell command, and runs it on the selected hosts, in parallel or in batches."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Sequence
 from functools import partial
-from typing import TYPE_CHECKING
 
 from agent.protocol.restrictions import READ_ONLY, Effect, refusal_reason
 from agent.views.fleet.node_row import NodeRow
@@ -13,9 +10,10 @@ from tui.console.context import ConsoleContext
 from tui.console.messages import OpenView
 from tui.console.ops.flow import OpFlow
 from tui.console.prompt import Prompt
-
-if TYPE_CHECKING:
-    from tui.console.ops.command_runner import CommandRunner
+lazy from tui.console.dialogs.base import Command
+lazy from tui.console.ops.command_runner import CommandRunner
+lazy from tui.console.ops.job_ops import confirm_new_job
+lazy from tui.ops.prepare import CommandOperation
 
 
 class RunOps:
@@ -43,10 +41,6 @@ class RunOps:
         flow.overlays.open_prompt(Prompt("$ ", partial(self._confirm, flow, hosts), self._history))
 
     def _confirm(self, flow: OpFlow, hosts: Sequence[NodeRow], command: str) -> None:
-        from tui.console.dialogs.base import Command
-        from tui.console.ops.job_ops import confirm_new_job
-        from tui.ops.prepare import CommandOperation
-
         ctx = self.ctx
         if not command.strip():
             return
@@ -75,8 +69,6 @@ class RunOps:
         )
 
     def _start(self, command: str, hosts: Sequence[NodeRow]) -> None:
-        from tui.console.ops.command_runner import CommandRunner
-
         if self._runner is not None:
             self._runner.entry.seen = True  # only the latest run stays below the view
         self._runner = CommandRunner(self.ctx, command, hosts)

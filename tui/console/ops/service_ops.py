@@ -1,7 +1,5 @@
 """Confirms and sends operations on the selected daemons, units, containers and processes."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 

@@ -1,7 +1,5 @@
 """The CPU, Memory and Network charts of the Fleet dashboard and the host page."""
 
-from __future__ import annotations
-
 from textual.containers import Horizontal
 
 from agent.views.drawing.spans import Line

@@ -1,7 +1,5 @@
 """The panels with the response times and the uptime of one check."""
 
-from __future__ import annotations
-
 from textual.containers import Vertical
 
 from agent.protocol.lists.checks import ListedCheck

@@ -1,7 +1,5 @@
 """The two panels of the Output view."""
 
-from __future__ import annotations
-
 from agent.text.safe_text import shorten
 from agent.views.drawing.spans import Line
 from discovery.text import clean

@@ -1,11 +1,9 @@
 """The panels and charts with the details of a host, or with the state of its agent."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from textual.containers import Container
 from textual.widget import Widget
+lazy from textual.app import ComposeResult
+lazy from textual.geometry import Size
 
 from tui.console.panels.charts_row import MetricPanel
 from tui.console.panels.panel_grid import PanelGrid
@@ -15,12 +13,7 @@ from tui.model.host_page.content import HostState
 from tui.model.host_page.details_charts import CHART_TITLES, metric_charts
 from tui.model.host_page.details_layout import DetailsLayout, Place
 from tui.model.host_page.layout import Layout
-
-if TYPE_CHECKING:
-    from textual.app import ComposeResult
-    from textual.geometry import Size
-
-    from agent.protocol.api.history import LoadSeries
+lazy from agent.protocol.api.history import LoadSeries
 
 
 class DetailsGrid(PanelGrid):

@@ -1,7 +1,5 @@
 """The panel with the latest events of the fleet."""
 
-from __future__ import annotations
-
 from agent.views.drawing.spans import Line
 from agent.views.events.event_rows import RecentEvents
 from discovery.time_units import HOUR_MS

@@ -1,7 +1,5 @@
 """The panel that lists the recent failures of one host."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from agent.views.drawing.spans import Line

@@ -1,18 +1,13 @@
 """A row of charts from a host's stored history."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING
 
 from textual.containers import Horizontal
 
 from tui.console.panels.charts_row import MetricPanel
 from tui.model.charts.history_charts import HistoryMetric, history_chart
 from tui.model.charts.host_charts import HostCharts
-
-if TYPE_CHECKING:
-    from agent.protocol.api.history import LoadSeries
+lazy from agent.protocol.api.history import LoadSeries
 
 
 class HistoryRow(Horizontal):

@@ -1,7 +1,5 @@
 """The grid of panels on the host page."""
 
-from __future__ import annotations
-
 from textual.app import ComposeResult
 from textual.containers import Horizontal, Vertical
 from textual.widget import Widget

@@ -1,7 +1,5 @@
 """The upper part of the Map: a panel of node cards for each mesh, and the links between the panels."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 

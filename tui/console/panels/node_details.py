@@ -1,7 +1,5 @@
 """The panel below the Map that describes the selected node."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

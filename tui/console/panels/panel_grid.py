@@ -1,7 +1,5 @@
 """The focus and the cursor among the panels of a page, and the line of tabs below them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The Problems panel of the Fleet dashboard and the host page."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """A titled panel with a cursor over its rows."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from textual import events

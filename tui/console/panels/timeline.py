@@ -1,7 +1,5 @@
 """A panel that shows on which hosts things happened at the same time."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from agent.views.drawing.spans import Line

@@ -1,10 +1,7 @@
 """Loads the failures and events of the whole fleet for a dashboard, and the last report of a dead host."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from textual.widget import Widget
 
@@ -17,9 +14,9 @@ from tui.console.polls.cursor_poll import CursorPoll
 from tui.console.polls.fleet_poll import FleetPoll
 from tui.console.polls.remote_events import RemoteEvents
 from tui.model.charts.failure_ring import FleetFailures
-
-if TYPE_CHECKING:
-    from tui.client.client import Client
+lazy from tui.client.client import Client
+lazy from tui.model.host_page.last_seen import short_text
+lazy from tui.model.host_page.node_details import NodeDetails
 
 FAILURES_INTERVAL_S = 15
 EVENTS_INTERVAL_S = 5
@@ -99,10 +96,6 @@ class LastReportPoll(CursorPoll[NodeRow, list[str]]):
         return not self.lines
 
     async def fetch(self, client: Client, row: NodeRow) -> list[str]:
-        # The first screen doesn't need these modules.
-        from tui.model.host_page.last_seen import short_text
-        from tui.model.host_page.node_details import NodeDetails
-
         async with asyncio.timeout(REPORT_RETRY_S):
             page = await (client.last(row.name, row.mesh) if row.away else client.node(row.id))
         return short_text(NodeDetails.decode(page).last_seen, REPORT_LINES)

@@ -1,7 +1,5 @@
 """Counts the firing alerts of all meshes for the header."""
 
-from __future__ import annotations
-
 import logging
 from functools import partial
 

@@ -1,13 +1,10 @@
 """Loads data about the row under the cursor, once the cursor has stopped moving."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass
 from functools import partial
 from math import inf
-from typing import TYPE_CHECKING, Generic, TypeVar
 
 from discovery.bounded_dict import BoundedDict
 from discovery.error_log import log_error
@@ -16,18 +13,13 @@ from discovery.text import clean
 from tui.console.context import ConsoleContext
 from tui.console.polls.debounce import Debouncer
 from tui.console.polls.fleet_poll import TICK_JITTER_S, Poll
-
-if TYPE_CHECKING:
-    from tui.client.client import Client
+lazy from tui.client.client import Client
 
 logger = logging.getLogger(__name__)
 
-Selection = TypeVar("Selection")
-Response = TypeVar("Response")
-
 
 @dataclass(frozen=True, eq=False)
-class Loaded(Generic[Response]):
+class Loaded[Response]:
     """The latest response and error of a `CursorPoll` for one selected row."""
 
     response: Response | None = None
@@ -38,7 +30,7 @@ class Loaded(Generic[Response]):
     next_request_at: float = -inf
 
 
-class CursorPoll(Generic[Selection, Response]):
+class CursorPoll[Selection, Response]:
     """Fetches data about the row under the cursor into `loaded`, and calls `on_update` after each request.
 
     Only one request runs at a time. A subclass implements `key_of` and `fetch`. By default, the data isn't refreshed.

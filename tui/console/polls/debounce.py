@@ -1,7 +1,5 @@
 """Delays loading data about the selected row until the cursor stops moving."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Hashable
 

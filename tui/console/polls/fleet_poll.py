@@ -1,12 +1,10 @@
 """Repeats a request while its view is on screen, with one request in flight."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Coroutine
 from enum import Enum, auto
-from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 from textual.widget import Widget
 
@@ -16,9 +14,7 @@ from discovery.error_log import log_error
 from discovery.errors import QuarterdeckError, Refused
 from discovery.text import clean
 from tui.console.context import ConsoleContext
-
-if TYPE_CHECKING:
-    from tui.client.client import Client
+lazy from tui.client.client import Client
 
 log = logging.getLogger(__name__)
 
@@ -83,11 +79,7 @@ def failure_text(error: Exception) -> str:
     return clean(f"{type(error).__name__}: {error}")
 
 
-Response = TypeVar("Response")
-Response_contra = TypeVar("Response_contra", contravariant=True)
-
-
-class PolledModel(Protocol[Response_contra]):
+class PolledModel[Response_contra](Protocol):
     """The interface of a data model that `FleetPoll` updates: `fold` takes a response, and `failed` an error."""
 
     def fold(self, response: Response_contra, now: float, /) -> None: ...
@@ -95,7 +87,7 @@ class PolledModel(Protocol[Response_contra]):
     def failed(self, reason: str, /) -> None: ...
 
 
-class FleetPoll(Poll, Generic[Response]):
+class FleetPoll[Response](Poll):
     """Periodically calls `fetch` while `view` is on screen, stores the response in `model`, and calls `on_update`.
 
     The interval is `beats * EVERY_S` seconds. `prepare` runs for each row of a large response, to fill caches that

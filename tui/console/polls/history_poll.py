@@ -1,20 +1,18 @@
 """Supplies the charts of the selected host."""
 
-from __future__ import annotations
+from __future__ import annotations  # noqa: TID251
 
 from collections.abc import Callable
 from dataclasses import replace
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from agent.views.fleet.node_row import NodeRow
 from tui.console.context import ConsoleContext
 from tui.console.polls.cursor_poll import CursorPoll
 from tui.model.charts.host_charts import DEFAULT_SPAN_MS, STEPS, HostCharts, current_values, host_charts
 from tui.model.charts.metric_series import Series, stored_series
-
-if TYPE_CHECKING:
-    from agent.protocol.api.history import LoadSeries
-    from tui.client.client import Client
+lazy from agent.protocol.api.history import LoadSeries
+lazy from tui.client.client import Client
 
 REFRESH_S = 60.0
 """Agents store one sample a minute."""

@@ -3,14 +3,12 @@
 Each list, such as services or processes, is requested separately, so that a slow response delays no other panel.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from agent.protocol.api.logs import NO_GUEST_LOG
 from agent.protocol.lists.daemons import DAEMONS
@@ -37,10 +35,8 @@ from tui.model.host_page.content import PanelContent
 from tui.model.host_page.node_details import NodeDetails
 from tui.model.host_page.panels import log_rows
 from tui.model.host_page.report import PAGE, SOURCES, HostReport, Source
-
-if TYPE_CHECKING:
-    from agent.protocol.api.node_page import NodePage
-    from tui.client.client import Client
+lazy from agent.protocol.api.node_page import NodePage
+lazy from tui.client.client import Client
 
 logger = logging.getLogger(__name__)
 

@@ -1,14 +1,12 @@
 """Pages through logs on the disks of their hosts. Only a window of lines is in memory."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
 from bisect import bisect_left, bisect_right
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
 from math import inf
-from typing import TYPE_CHECKING, NamedTuple, cast
+from typing import NamedTuple, cast
 
 import msgspec
 
@@ -18,11 +16,9 @@ from agent.text.formatting import finite_number as number_of
 from agent.views.events.logs import END_EVENTS, LogLine, LogSource, is_line, item_text, run_event
 from discovery.errors import RemoteError
 from discovery.text import clean
-
-if TYPE_CHECKING:
-    from agent.protocol.api.events import Event
-    from agent.protocol.api.logs import Position, SentLine
-    from tui.client.client import Client
+lazy from agent.protocol.api.events import Event
+lazy from agent.protocol.api.logs import Position, SentLine
+lazy from tui.client.client import Client
 
 logger = logging.getLogger(__name__)
 
@@ -35,7 +31,7 @@ FIRST_SEARCH_PAGE = 500
 """A search requests several matches at once, because the view's filter may hide the nearest ones."""
 
 
-async def all_lines(client: Client, source: LogSource) -> AsyncGenerator[SentLine | Event, None]:
+async def all_lines(client: Client, source: LogSource) -> AsyncGenerator[SentLine | Event]:
     """Yields every line of a service's log, or every stored event of the node if `source` names no service."""
     if source.daemon:
         query = LogQuery(limit=None).params()

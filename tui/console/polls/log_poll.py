@@ -1,12 +1,9 @@
 """Follows any number of logs at the same time while the view Logs is on screen, and reopens broken streams."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
 from collections.abc import AsyncGenerator, Callable
-from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -20,11 +17,9 @@ from discovery.text import clean
 from tui.console.context import ConsoleContext
 from tui.console.polls.log_history import read_lines
 from tui.model.ops.service_ref import is_daemon
-
-if TYPE_CHECKING:
-    from agent.protocol.api.events import Event
-    from agent.protocol.api.logs import SentLine
-    from tui.client.client import Client
+lazy from agent.protocol.api.events import Event
+lazy from agent.protocol.api.logs import SentLine
+lazy from tui.client.client import Client
 
 logger = logging.getLogger(__name__)
 
@@ -173,7 +168,7 @@ class LogPoll:
         if source.daemon and is_daemon(source.daemon):  # units and containers have no start and exit events
             side_tasks.append(asyncio.create_task(self._follow_runs(client, source)))
         try:
-            stream: AsyncGenerator[SentLine | Event, None]
+            stream: AsyncGenerator[SentLine | Event]
             if source.daemon:
                 stream = client.daemon_log(source.node_id, source.daemon, BACKLOG, True)
             else:

@@ -1,10 +1,7 @@
 """Polls the services whose logs are open, so that the Logs view can show their state and act on them."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING
 
 from agent.protocol.api.logs import JOURNAL
 from agent.protocol.lists.daemons import DAEMONS
@@ -17,9 +14,7 @@ from tui.console.context import ConsoleContext
 from tui.console.polls.fleet_poll import Poll
 from tui.model.ops.service_ref import has_kind
 from tui.model.services.compose_projects import ProjectRow, expand_projects, group_by_project
-
-if TYPE_CHECKING:
-    from tui.client.client import Client
+lazy from tui.client.client import Client
 
 logger = logging.getLogger(__name__)
 

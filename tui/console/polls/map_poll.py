@@ -1,7 +1,5 @@
 """Loads the connections and dependencies of the selected node's mesh, for the Map."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable
@@ -17,6 +15,7 @@ from tui.client.client import Client
 from tui.console.context import ConsoleContext
 from tui.console.polls.fleet_poll import Poll
 from tui.model.map.dependencies import cut_off_nodes, unreached_peers
+lazy from agent.spec.parser import read_spec
 
 logger = logging.getLogger(__name__)
 
@@ -102,8 +101,6 @@ class MapPoll(Poll):
 
 
 def _parse_prerequisites(content: bytes | None) -> dict[str, list[str]]:
-    from agent.spec.parser import read_spec  # slow to import
-
     text = content.decode() if isinstance(content, bytes) else str(content or "")
     daemons = read_spec(text, already_applied=True).daemon
     return {daemon.name: list(daemon.after) for daemon in daemons if daemon.after}

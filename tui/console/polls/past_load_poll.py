@@ -1,8 +1,6 @@
 """Loads the recorded CPU, memory and disk use of all hosts for a moment in the past."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from discovery.errors import QuarterdeckError
 from discovery.text import clean
@@ -10,9 +8,7 @@ from discovery.time_units import HOUR_MS
 from tui.console.polls.cursor_poll import CursorPoll, Loaded
 from tui.console.polls.fleet_poll import failure_text
 from tui.model.fleet.past_loads import RECORD_MAX_AGE_MS, PastLoad, PastLoads
-
-if TYPE_CHECKING:
-    from tui.client.client import Client
+lazy from tui.client.client import Client
 
 WINDOW_MS = HOUR_MS
 RETRY_MS = 10_000

@@ -1,13 +1,10 @@
 """Polls the lists from which the console derives the problems of the fleet."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import Counter
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import TYPE_CHECKING
 
 from textual.widget import Widget
 
@@ -39,9 +36,7 @@ from discovery.error_log import log_and_continue, log_error
 from discovery.errors import Refused
 from tui.console.context import ConsoleContext
 from tui.console.polls.fleet_poll import FleetPoll, Poll
-
-if TYPE_CHECKING:
-    from tui.client.client import Client
+lazy from tui.client.client import Client
 
 logger = logging.getLogger(__name__)
 

@@ -3,18 +3,12 @@
 The agent that the console is connected to collects these events from its peers.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from agent.protocol.api.events import OTHERS_EVENTS, Event, OthersEventsRequest
 from agent.text.formatting import finite_number
 from tui.client.meshes.mesh_requests import request_from_meshes
 from tui.model.fleet.merged_rows import is_own_event
-
-if TYPE_CHECKING:
-    from agent.views.events.event_rows import RecentEvents
-    from tui.client.client import Client
+lazy from agent.views.events.event_rows import RecentEvents
+lazy from tui.client.client import Client
 
 
 class EventCursors:

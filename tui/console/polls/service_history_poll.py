@@ -1,11 +1,8 @@
 """Supplies the charts of the service that is selected on the host page."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 from agent.protocol.api.history import SERVICE_HISTORY, ServiceHistory, ServiceHistoryQuery, ServiceHour
 from tui.console.context import ConsoleContext
@@ -16,9 +13,7 @@ from tui.model.charts.metric_series import LIVE_SAMPLES_MAX
 from tui.model.charts.service_charts import MAX_SPAN_MS, LiveUsage, service_charts
 from tui.model.host_page.content import HostState
 from tui.model.ops.service_ref import ServiceRef
-
-if TYPE_CHECKING:
-    from tui.client.client import Client
+lazy from tui.client.client import Client
 
 
 class ServiceHistoryPoll(CursorPoll[ServiceRef, ServiceHistory]):

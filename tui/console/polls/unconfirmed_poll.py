@@ -1,10 +1,7 @@
 """Tracks and confirms changes made with `--confirm`, which hosts otherwise roll back."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from agent.protocol.lists.listing import Listing
 from agent.protocol.lists.unconfirmed import UNCONFIRMED, ListedUnconfirmed
@@ -13,9 +10,8 @@ from discovery.errors import QuarterdeckError, Refused
 from discovery.text import clean
 from tui.console.context import ConsoleContext
 from tui.console.polls.fleet_poll import Poll
-
-if TYPE_CHECKING:
-    from tui.client.client import Client
+lazy from tui.client.client import Client
+lazy from tui.ops.confirm import confirm_changes, signed_by
 
 logger = logging.getLogger(__name__)
 
@@ -72,8 +68,6 @@ class UnconfirmedPoll(Poll):
             self.run(0.0, lambda: self._confirm(ctx.session.connected, self._rows))
 
     async def _confirm(self, client: Client, pending: Sequence[ListedUnconfirmed]) -> None:
-        from tui.ops.confirm import confirm_changes, signed_by
-
         ctx = self.ctx
         assert ctx.options.find_signer is not None
         try:

@@ -1,9 +1,6 @@
 """The Alerts view: alerts and their notifications, with the load of the affected host. Enter explains one alert."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from agent.protocol.lists.alerts import ALERTS
 from agent.protocol.lists.contacts import NO_CONTACT
@@ -19,9 +16,7 @@ from tui.console.polls.cursor_poll import CursorPoll
 from tui.console.polls.fleet_poll import failure_text
 from tui.console.screens.charted_list import ChartedListView
 from tui.model.alerting.alert_page import alert_fields, alert_page
-
-if TYPE_CHECKING:
-    from tui.client.client import Client
+lazy from tui.client.client import Client
 
 
 class AlertPoll(CursorPoll[AlertRow, AlertRow]):

@@ -1,9 +1,6 @@
 """The Audit view: every recorded operation, newest first, with its outcome and signature status."""
 
-from __future__ import annotations
-
 from functools import partial
-from typing import TYPE_CHECKING
 
 from agent.protocol.lists.listing import Listing
 from agent.text import formatting
@@ -18,9 +15,7 @@ from tui.console.keymap import Action
 from tui.console.messages import OpenAppliedSpec, OpenView
 from tui.console.screens.list_view import ListView
 from tui.model.line_layout import join, labelled_lines
-
-if TYPE_CHECKING:
-    from tui.client.client import Client
+lazy from tui.client.client import Client
 
 
 class AuditView(ListView[audit.AuditRow]):

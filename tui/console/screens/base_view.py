@@ -1,9 +1,6 @@
 """The base class of views, with the hooks that the navigator and the controllers call."""
 
-from __future__ import annotations
-
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 from textual.containers import Container
 
@@ -23,9 +20,8 @@ from tui.console.export import Export
 from tui.console.keymap import Action
 from tui.console.messages import DrillDown, OpenDialog, OpenNode, OpenView, ViewMounted
 from tui.console.terminal.clipboard import copy
-
-if TYPE_CHECKING:
-    from agent.views.lists.checks import CheckRow
+lazy from agent.views.lists.checks import CheckRow
+lazy from tui.console.screens.service_dialog import ServiceDialog
 
 
 class ConsoleView(Container, can_focus=False, inherit_bindings=False):
@@ -142,8 +138,6 @@ class ConsoleView(Container, can_focus=False, inherit_bindings=False):
             self.ctx.post(OpenNode(row.id))
 
     def describe_service(self, node_id: str, name: str, known: DaemonRow | None = None) -> None:
-        from tui.console.screens.service_dialog import ServiceDialog
-
         self.ctx.post(OpenDialog(ServiceDialog(self.ctx, node_id, name, known)))
 
     def do_log(self) -> None:

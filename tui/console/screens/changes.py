@@ -1,7 +1,5 @@
 """The Changes view. One run of a package manager is one row, and Enter shows its packages."""
 
-from __future__ import annotations
-
 from agent.views.filters.locator import Locator
 from agent.views.lists.changes import VIEW, ChangeRow, PackageRun, with_package_runs
 from tui.console.context import ConsoleContext

@@ -1,10 +1,7 @@
 """A list view that fills the room below a short table with charts of the selected row's host."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import TypeVar
 
 from textual.app import ComposeResult
 
@@ -21,8 +18,6 @@ from tui.console.screens.list_view import ListView
 from tui.model.charts.history_charts import HistoryMetric
 from tui.model.line_layout import as_line, join
 
-T = TypeVar("T", bound=PolledRow)
-
 MIN_WIDTH_WITH_CHARTS = 100
 MIN_CHARTS_HEIGHT = 9
 MIN_TABLE_ROWS = 8
@@ -30,7 +25,7 @@ FRAME_ROWS = 7
 """Rows for header, footer, two status lines, and the table's borders and column titles."""
 
 
-class ChartedListView(ListView[T]):
+class ChartedListView[T: PolledRow](ListView[T]):
     """A table view with charts of the selected row's host.
 
     The charts show the last 24 hours of `metrics`. Without `metrics`, they show live CPU, memory and network use.

@@ -1,9 +1,6 @@
 """The Checks view: a table with uptime bars, and the results and history of the selected check."""
 
-from __future__ import annotations
-
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 from textual.widget import Widget
 
@@ -24,9 +21,7 @@ from tui.console.polls.fleet_poll import failure_text
 from tui.console.screens.list_view import ListView
 from tui.model.alerting.check_page import check_details, check_page
 from tui.model.charts.uptime_bar import uptime_bar
-
-if TYPE_CHECKING:
-    from tui.client.client import Client
+lazy from tui.client.client import Client
 
 TABLE_FRAME_LINES = 6
 """Lines of the screen that are neither rows of the table nor lower panels."""

@@ -1,9 +1,5 @@
 """The Services view: daemons, units and containers, with the details and the log of the selected row."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from textual.widget import Widget
 
 from agent.protocol.api.search import Hit
@@ -32,10 +28,7 @@ from tui.model.ops.service_ref import as_last_known
 from tui.model.services.compose_projects import ProjectRow, expand_projects, selects_containers
 from tui.model.services.service_details import service_details, state_counts
 from tui.model.services.service_table import ServiceTable, with_projects
-
-if TYPE_CHECKING:
-    from tui.client.client import Client
-
+lazy from tui.client.client import Client
 
 SERVICES_EVERY_S = 3.0
 """Units and containers cost a node more to list than its daemons."""

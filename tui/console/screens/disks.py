@@ -1,7 +1,5 @@
 """The Disks view: a meter for each file system, and the disk history of the selected host."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from agent.text import formatting

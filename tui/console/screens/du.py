@@ -1,9 +1,7 @@
 """The disk usage of a folder. Enter opens the selected subfolder, and Esc goes back."""
 
-from __future__ import annotations
-
 from dataclasses import replace
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from agent.protocol.lists.disks import DU, ListedEntry
 from agent.protocol.lists.listing import Listing, Query
@@ -15,9 +13,7 @@ from tui.console.context import ConsoleContext
 from tui.console.messages import OpenView
 from tui.console.screens.list_view import ListView
 from tui.model.charts.meters import labelled_meter
-
-if TYPE_CHECKING:
-    from tui.client.client import Client
+lazy from tui.client.client import Client
 
 MAX_ENTRIES = 100
 CACHE_TTL_S = 300.0

@@ -3,10 +3,7 @@
 The user can also rewind, which shows the state of the fleet at the time of an earlier event.
 """
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING
 
 from textual.app import ComposeResult
 from textual.containers import Container, Horizontal
@@ -35,9 +32,7 @@ from tui.console.widgets.table_view import TableView
 from tui.model.charts.host_timelines import Occurrence
 from tui.model.fleet import fleet_at_time
 from tui.model.line_layout import as_line, labelled_lines, wrapped
-
-if TYPE_CHECKING:
-    from tui.client.client import Client
+lazy from tui.client.client import Client
 
 PAST_PANEL_CELLS = 75
 MIN_HEIGHT_WITH_DETAILS = 14

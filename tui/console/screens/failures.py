@@ -1,7 +1,5 @@
 """The view Failures: the recent failures of all nodes, newest first. Enter opens the node's page."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from textual.widget import Widget

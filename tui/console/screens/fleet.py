@@ -3,8 +3,6 @@
 Consoles and workstations are hidden by default, unless their mesh has no host.
 """
 
-from __future__ import annotations
-
 import logging
 from dataclasses import replace
 

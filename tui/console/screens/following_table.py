@@ -1,9 +1,7 @@
 """The base class of the chronological views, Events and Logs."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from agent.views.drawing.spans import Line
 from agent.views.filters.locator import LocatorError
@@ -21,10 +19,7 @@ class TimedRow(ViewRow, Protocol):
     at_ms: float | None
 
 
-T = TypeVar("T", bound=TimedRow)
-
-
-class FollowingTable(TableBased[T]):
+class FollowingTable[T: TimedRow](TableBased[T]):
     """A chronological table that keeps its newest row selected until the user scrolls back or jumps to a time."""
 
     whole: DetailPanel

@@ -1,7 +1,5 @@
 """The Hardware view: drives, arrays and sensors, with the history of the selected host."""
 
-from __future__ import annotations
-
 from agent.views.drawing.spans import Line
 from agent.views.lists.hardware import VIEW, HardwareRow
 from tui.console.context import ConsoleContext

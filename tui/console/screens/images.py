@@ -1,7 +1,5 @@
 """The Images view: running containers, and whether their images have an update."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from agent.protocol.lists.listing import Listing

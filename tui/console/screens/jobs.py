@@ -1,7 +1,5 @@
 """The Jobs view: rolling commands, patches and reboots, with the progress of each host."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from textual.widget import Widget

@@ -4,10 +4,7 @@ The view also shows how old the data is, and how many nodes didn't respond. View
 their own modules, such as `disks.py`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, TypeVar
 
 from textual.app import ComposeResult
 from textual.containers import Horizontal
@@ -31,11 +28,7 @@ from tui.console.screens.tables import MIN_BORDERED_HEIGHT, WIDE, TableBased, se
 from tui.console.widgets.detail_panel import DetailPanel
 from tui.console.widgets.table_view import TableView
 from tui.model.line_layout import as_line, clip, join, labelled_lines, wrapped
-
-if TYPE_CHECKING:
-    from tui.client.client import Client
-
-T = TypeVar("T", bound=PolledRow)
+lazy from tui.client.client import Client
 
 MIN_HEIGHT_WITH_DETAILS = 14
 MIN_HEIGHT_WITH_TALL_DETAILS = 32
@@ -46,7 +39,7 @@ BORDER_CELLS = 10
 """Cells of a top border that its labels can't use."""
 
 
-class ListView(TableBased[T]):
+class ListView[T: PolledRow](TableBased[T]):
     """A table of rows that are polled from the nodes, with the details of the selected row below."""
 
     def __init__(self, ctx: ConsoleContext, spec: PolledView[T]) -> None:

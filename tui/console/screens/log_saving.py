@@ -1,7 +1,5 @@
 """Saves whole logs from the disks of their hosts to a file."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import heapq
@@ -9,7 +7,7 @@ import shutil
 import tempfile
 from collections.abc import Sequence
 from contextlib import ExitStack
-from typing import IO, TYPE_CHECKING
+from typing import IO
 
 from agent.text.formatting import finite_number, zoned_date
 from agent.views.events.logs import LogSource, item_text
@@ -18,9 +16,7 @@ from discovery.text import clean
 from tui.console.context import ConsoleContext
 from tui.console.export import Exporter
 from tui.console.polls.log_history import all_lines
-
-if TYPE_CHECKING:
-    from tui.client.client import Client
+lazy from tui.client.client import Client
 
 
 async def save_logs(ctx: ConsoleContext, client: Client, sources: Sequence[LogSource]) -> None:

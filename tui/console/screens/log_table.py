@@ -1,7 +1,5 @@
 """The table of the Logs view. Follows new lines, and pages or searches through older ones on the hosts."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The Logs view: panels around the log table, and actions on the services whose logs are open."""
 
-from __future__ import annotations
-
 from textual.app import ComposeResult
 
 from agent.protocol.api.logs import JOURNAL, log_name

@@ -1,7 +1,5 @@
 """The Map view: a panel for each mesh and a card for each node. Keys act on the selected node as in Fleet."""
 
-from __future__ import annotations
-
 from textual.app import ComposeResult
 from textual.containers import Horizontal
 from textual.geometry import Size

@@ -1,7 +1,5 @@
 """The Meshes view: a row for each mesh, problems first. Enter shows the mesh's nodes in Fleet."""
 
-from __future__ import annotations
-
 from copy import copy
 
 from textual.app import ComposeResult

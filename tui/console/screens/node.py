@@ -1,7 +1,5 @@
 """The page of one host: a grid of panels, and a second grid with the details of the host and of its agent."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """The Output view: live output and results of the last command that was run with `$`."""
 
-from __future__ import annotations
-
 import sys
 
 from textual.app import ComposeResult

@@ -1,7 +1,5 @@
 """The Patches view: pending upgrades by host, and the packages of the selected host."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from textual.widget import Widget

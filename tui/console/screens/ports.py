@@ -1,7 +1,5 @@
 """The Ports view."""
 
-from __future__ import annotations
-
 from agent.views.drawing.spans import Line
 from agent.views.lists.ports import VIEW, PortRow
 from tui.console.context import ConsoleContext

@@ -1,7 +1,5 @@
 """The Processes view: the busiest processes, with the load of the selected host."""
 
-from __future__ import annotations
-
 from agent.protocol.lists.processes import ListedProcess
 from agent.views.lists.processes import VIEW, ProcessRow
 from discovery.wording import some_names

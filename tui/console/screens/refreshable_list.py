@@ -1,9 +1,7 @@
 """A list that the hosts fill from a slow source, such as a registry, and read again on request."""
 
-from __future__ import annotations
-
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any
 
 from agent.protocol.lists.listing import Listing, Query
 from agent.views.drawing.spans import Line
@@ -14,14 +12,10 @@ from discovery.text import clean
 from tui.console.context import ConsoleContext
 from tui.console.polls.fleet_poll import Poll
 from tui.console.screens.list_view import ListView
-
-if TYPE_CHECKING:
-    from tui.client.client import Client
-
-T = TypeVar("T", bound=ReportedRow)
+lazy from tui.client.client import Client
 
 
-class RefreshableList(ListView[T]):
+class RefreshableList[T: ReportedRow](ListView[T]):
     def __init__(self, ctx: ConsoleContext, spec: PolledView[T]) -> None:
         super().__init__(ctx, spec)
         self._refresh_poll = Poll(ctx.now)

@@ -1,7 +1,5 @@
 """The dialog that describes one service, as `qd service` does."""
 
-from __future__ import annotations
-
 import logging
 
 from agent.protocol.lists.host_details import DESCRIPTIONS, DescribedService

@@ -1,16 +1,10 @@
 """The base of the views whose rows can belong to a service: Processes, Ports and Timers."""
 
-from __future__ import annotations
-
-from typing import TypeVar
-
 from agent.views.tables.polled_rows import ReportedRow
 from tui.console.screens.charted_list import ChartedListView
 
-T = TypeVar("T", bound=ReportedRow)
 
-
-class ServicePartsView(ChartedListView[T]):
+class ServicePartsView[T: ReportedRow](ChartedListView[T]):
     """A table of items that may belong to a service, such as ports, processes or timers.
 
     Opening a row's details or log applies to its service, or to its host if it has no service.

@@ -1,7 +1,5 @@
 """The Specs view: the specs that were applied. Enter shows what one changed."""
 
-from __future__ import annotations
-
 from agent.views.lists.specs import VIEW, SpecRow
 from tui.console.context import ConsoleContext
 from tui.console.messages import OpenAppliedSpec

@@ -1,9 +1,6 @@
 """The base class of views that are tables: selection, marks, order and export."""
 
-from __future__ import annotations
-
 from functools import cached_property
-from typing import Generic, TypeVar
 
 from agent.protocol.api.search import Hit
 from agent.text import formatting
@@ -18,8 +15,6 @@ from tui.console.screens.base_view import ConsoleView
 from tui.console.widgets.table_view import TableView
 from tui.console.widgets.titled_panel import TitledPanel
 from tui.model.line_layout import as_line, join, unindent
-
-T = TypeVar("T", bound=ViewRow)
 
 WIDE = 140
 """Terminal width from which panels are placed side by side."""
@@ -43,7 +38,7 @@ def is_hit(item: ViewRow, hit: Hit) -> bool:
     return bool(at_ms == hit["at_ms"])
 
 
-def export_of(view: str, table: Table[T], ctx: ConsoleContext) -> Export | None:
+def export_of[T: ViewRow](view: str, table: Table[T], ctx: ConsoleContext) -> Export | None:
     """Returns a table's displayed rows for export to a file; None if there are none."""
     items = [table.items[node] for node in table.order]
     if not items:
@@ -54,7 +49,7 @@ def export_of(view: str, table: Table[T], ctx: ConsoleContext) -> Export | None:
     return Export(view, about, titles, rows, [item.data for item in items], read_at)
 
 
-class TableBased(ConsoleView, Generic[T]):
+class TableBased[T: ViewRow](ConsoleView):
     """Base class of table views. Handles the cursor, marking rows for bulk actions, sorting and export."""
 
     table: Table[T]
@@ -285,7 +280,7 @@ class TableBased(ConsoleView, Generic[T]):
         return f"by {', '.join(names)}" if names else ""
 
 
-def selected_rows(view: ConsoleView, row_type: type[T]) -> list[T]:
+def selected_rows[T: ViewRow](view: ConsoleView, row_type: type[T]) -> list[T]:
     """Returns a view's marked rows, or else its selected row. Empty if the view's rows aren't of type `row_type`."""
     rows = view.table.targets() if isinstance(view, TableBased) else []
     return [row for row in rows if isinstance(row, row_type)]

@@ -1,7 +1,5 @@
 """The Timers view."""
 
-from __future__ import annotations
-
 from agent.views.drawing.spans import Line
 from agent.views.lists.timers import VIEW, TimerRow, variable_names
 from tui.console.context import ConsoleContext

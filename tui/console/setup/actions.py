@@ -1,7 +1,5 @@
 """Maps the console's configuration actions (`keymap.SETUP_VERBS`), such as `add_check`, to their handlers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from tui.console.setup import checks, contacts, ignore

@@ -1,7 +1,5 @@
 """Adds, pauses, resumes and removes checks, and offers the checks that hosts suggest."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial

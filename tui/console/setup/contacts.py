@@ -1,7 +1,5 @@
 """Console forms that add a contact (a recipient of alert notifications), and send it a test notification."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Mapping

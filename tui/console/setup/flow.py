@@ -1,7 +1,5 @@
 """Shared steps of the configuration forms: choosing a mesh, and accessing its spec."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Adds the selected services or disks to the ignore lists of `[[host]]`."""
 
-from __future__ import annotations
-
 import glob
 from collections.abc import Mapping, Sequence
 

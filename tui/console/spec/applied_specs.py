@@ -1,22 +1,21 @@
 """Shows the specs that were applied to a mesh and what each changed, and rolls back to one of them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from functools import partial
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
 from discovery.errors import LocalError
 from tui.console.context import ConsoleContext
 from tui.console.dialogs.overlay import Overlay
 from tui.console.messages import ClearStatus, OpenDialog
 from tui.console.overlays import Overlays
-
-if TYPE_CHECKING:
-    from agent.protocol.lists.specs import ListedSpec
-    from tui.ops.apply_spec import SpecTarget
-    from tui.ops.spec_history import SpecHistory
+lazy from agent.protocol.lists.specs import ListedSpec
+lazy from agent.text.formatting import date
+lazy from tui.console.dialogs.base import Command
+lazy from tui.console.dialogs.spec_dialogs import AppliedSpec, AppliedSpecList
+lazy from tui.ops.apply_spec import SpecTarget
+lazy from tui.ops.spec_history import SpecHistory, read_history
 
 
 class SpecApplier(Protocol):
@@ -85,8 +84,6 @@ class AppliedSpecs:
         return self._overlays.may_open(what)
 
     async def _read(self, mesh: str) -> SpecHistory:
-        from tui.ops.spec_history import read_history
-
         self.ctx.show_status(f"reading the specs of mesh {mesh}…")
         target = await self._editor.find_target(mesh)
         return await read_history(target.client, mesh)
@@ -99,8 +96,6 @@ class AppliedSpecs:
             self._open_list(history, 0)
 
     def _open_list(self, history: SpecHistory, index: int) -> None:
-        from tui.console.dialogs.spec_dialogs import AppliedSpecList
-
         def open_spec(index: int) -> None:
             self._request(self._open(history, history.specs[index], lambda: self._open_list(history, index)))
 
@@ -117,9 +112,6 @@ class AppliedSpecs:
 
     async def _open(self, history: SpecHistory, spec: ListedSpec, go_back: Callable[[], None] | None) -> None:
         """Opens a dialog with the changes that `spec` made. Pressing Esc there calls `go_back`."""
-        from tui.console.dialogs.base import Command
-        from tui.console.dialogs.spec_dialogs import AppliedSpec
-
         before = history.before(spec)
         old, new = await asyncio.gather(history.text(before), history.text(spec))
         if not self._may_open("spec loaded"):
@@ -148,7 +140,5 @@ class AppliedSpecs:
 
     async def _confirm_rollback(self, history: SpecHistory, spec: ListedSpec) -> None:
         """Previews a rollback to the earlier spec `spec`, and applies it if the user confirms."""
-        from agent.text.formatting import date
-
         title = f"Roll back to the spec that {spec.by} applied at {date(spec.at_ms, year=False)}?"
         await self._editor.confirm_rollback(history.mesh, await history.text(spec), title, self._may_open)

@@ -1,14 +1,15 @@
 """Shows the spec of a mesh, opens it in the user's editor, previews the changes and applies them."""
 
-from __future__ import annotations
+from __future__ import annotations  # noqa: TID251
 
 import asyncio
 import tempfile
 from collections.abc import Callable, Coroutine
-from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+import msgspec
 
 from agent.system.home.home import write_private
 from discovery.errors import LocalError, QuarterdeckError, Unreachable
@@ -24,17 +25,30 @@ from tui.console.suspend import Suspend
 from tui.model.ops.op_list import OpEntry
 from tui.model.spec.spec_change import StoppedDaemons, changed_lines, text_lines
 from tui.ops.spec_files import TEMPLATE, editor, save_copy
-
-if TYPE_CHECKING:
-    from tui.model.spec.spec_edits import SpecEdit
-    from tui.ops.apply_spec import CurrentSpec, SpecTarget
+lazy from agent.spec.parser import read_spec
+lazy from agent.text.textfiles import decode_text
+lazy from tui.console.dialogs.base import Choice, Command, TextDialog
+lazy from tui.console.dialogs.spec_dialogs import SpecChange, SpecText
+lazy from tui.model.spec.spec_edits import SpecEdit, edited_text
+lazy from tui.ops.apply_spec import (
+    CurrentSpec,
+    SpecTarget,
+    blank_apply,
+    describe_spec,
+    find_target,
+    read_current,
+    spec_error,
+)
+lazy from tui.ops.op_result import SUCCESS_RESULTS
+lazy from tui.ops.spec_coordinator import send_in_order
+lazy from tui.ops.spec_preview import prepare_spec
+lazy from tui.ops.stale_spec import revert_warnings
 
 TIMEOUT_S = 30.0
 CHANGED_MEANWHILE = "The spec has changed. "
 
 
-@dataclass(frozen=True)
-class Proposal:
+class Proposal(msgspec.Struct, frozen=True):
     """A proposed change to a mesh's spec (its configuration): the new `text`, and the `current` spec that it replaces."""
 
     target: SpecTarget
@@ -128,8 +142,6 @@ class SpecEditor:
 
     async def find_target(self, mesh: str) -> SpecTarget:
         """Returns a node of the mesh, with a client that reaches it."""
-        from tui.ops.apply_spec import find_target
-
         ctx = self.ctx
         client = ctx.session.client
         rows = [row.fields for row in ctx.fleet.rows.values()]
@@ -143,10 +155,6 @@ class SpecEditor:
         `requester` is the dialog or prompt from which the user asked for the spec. It is closed only after loading, so
         that key presses in the meantime don't reach the view behind it.
         """
-        from tui.console.dialogs.base import Command
-        from tui.console.dialogs.spec_dialogs import SpecText
-        from tui.ops.apply_spec import describe_spec, read_current
-
         ctx = self.ctx
         try:
             target = await self.find_target(mesh)
@@ -198,8 +206,6 @@ class SpecEditor:
 
     async def _edit_and_review(self, target: SpecTarget, current: CurrentSpec) -> None:
         """Opens the draft spec in the user's editor, then previews the changes. A new draft copies the current spec."""
-        from tui.console.dialogs.base import Choice
-
         ctx = self.ctx
         if ctx.read_only:
             ctx.show_status("read-only mode: the spec can't be changed")
@@ -243,8 +249,6 @@ class SpecEditor:
 
         `on_error` is called with an error message, so that the form can reopen.
         """
-        from tui.console.dialogs.base import TextDialog
-
         # This dialog takes the keys until the preview opens. Closing it cancels the change.
         loading = TextDialog("Reading the spec…", lambda cells: [[(f"mesh {mesh}", "soft")]], width=40)
         self.ctx.post(OpenDialog(loading))
@@ -258,9 +262,6 @@ class SpecEditor:
         loading: Overlay,
         on_error: Callable[[str], None] | None,
     ) -> None:
-        from tui.model.spec.spec_edits import edited_text
-        from tui.ops.apply_spec import read_current
-
         def repeat() -> None:
             self.propose(mesh, CHANGED_MEANWHILE + title.removeprefix(CHANGED_MEANWHILE), change, on_error)
 
@@ -290,8 +291,6 @@ class SpecEditor:
 
         Doesn't touch the draft file with the user's unapplied edits.
         """
-        from tui.ops.apply_spec import read_current
-
         if self.ctx.read_only:
             raise LocalError("can't be changed in read-only mode")
         target = await self.find_target(mesh)
@@ -314,8 +313,6 @@ class SpecEditor:
         If there is no draft file yet, creates it from `text`. If the terminal is unavailable, shows a message and
         returns None.
         """
-        from agent.text.textfiles import decode_text
-
         argv = editor()
         path = self._draft_path(mesh)
         if not path.exists():
@@ -331,12 +328,6 @@ class SpecEditor:
         Does nothing if `may_open` returns False. Raises LocalError for an invalid spec, and Refused while nodes are
         upgrading.
         """
-        from agent.spec.parser import read_spec
-        from tui.console.dialogs.spec_dialogs import SpecChange
-        from tui.ops.apply_spec import spec_error
-        from tui.ops.spec_preview import prepare_spec
-        from tui.ops.stale_spec import revert_warnings
-
         ctx = self.ctx
         target, current, text = proposal.target, proposal.current, proposal.text
         spec = read_spec(text)
@@ -363,10 +354,6 @@ class SpecEditor:
 
     async def _apply(self, proposal: Proposal, entry: OpEntry) -> None:
         """Signs and sends the new spec, and records the result in `entry`. Deletes the draft once it is applied."""
-        from tui.ops.apply_spec import blank_apply
-        from tui.ops.op_result import SUCCESS_RESULTS
-        from tui.ops.spec_coordinator import send_in_order
-
         ctx = self.ctx
         target, current, text = proposal.target, proposal.current, proposal.text
         try:

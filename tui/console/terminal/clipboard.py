@@ -1,14 +1,10 @@
 """Copies text to the user's clipboard through the terminal."""
 
-from __future__ import annotations
-
 import logging
 import os
 import subprocess
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from textual.app import App
+lazy from textual.app import App
 
 logger = logging.getLogger(__name__)
 

@@ -5,8 +5,6 @@ key, and reads an arrow key whose bytes arrive in two parts as letters. In this 
 trigger operations.
 """
 
-from __future__ import annotations
-
 import io
 import locale
 import logging
@@ -21,6 +19,7 @@ from textual import events
 from textual._xterm_parser import XTermParser
 from textual.drivers.linux_driver import LinuxDriver
 from textual.message import Message
+lazy import psutil
 
 from discovery.error_log import log_and_ignore
 from tui.model.user_input.keystream import ESC, KeyStream, Piece
@@ -106,8 +105,6 @@ def shows_unicode() -> bool:
     # Python uses UTF-8 whatever the locale, and overwrites LC_CTYPE if that is C. The terminal follows the user's locale.
     ctype = None
     if "LC_CTYPE" in os.environ:
-        import psutil  # late: it would delay the first screen
-
         # A process that has changed its user may not read this.
         with log_and_ignore(logger, "reading the original environment", psutil.Error, OSError):
             ctype = psutil.Process().environ().get("LC_CTYPE")

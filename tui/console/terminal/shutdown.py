@@ -1,7 +1,5 @@
 """Exits the console after a signal or a crash."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -1,7 +1,5 @@
 """A titled panel that shows an area chart."""
 
-from __future__ import annotations
-
 from agent.views.drawing.spans import Line
 from tui.console.widgets.titled_panel import LinesPanel
 from tui.model.charts.area_chart import Chart, chart_lines

@@ -1,7 +1,5 @@
 """A panel that describes the selected row of a table."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from agent.views.drawing.spans import Line

@@ -5,8 +5,6 @@ lines of new metrics, that takes most of a frame's time. The work is unnecessary
 hasn't moved. Textual still draws layout changes, and widgets that are partly covered.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The bar of the demo's guided tour: the next hint, a status line, and a panel for the latest notification."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from string import Formatter
 

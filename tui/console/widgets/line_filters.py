@@ -1,7 +1,5 @@
 """The line filter of ASCII mode. It covers everything on screen, including Textual's borders and stock widgets."""
 
-from __future__ import annotations
-
 import unicodedata
 from functools import lru_cache
 

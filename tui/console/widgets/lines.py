@@ -1,7 +1,5 @@
 """Widgets that draw a few lines of styled text: headers, banners, footers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from textual import events

@@ -4,8 +4,6 @@ Each metric has one hue. Red and yellow are reserved for problems, and no state 
 palettes are picked by hand, because the nearest match turns the blue-grey backgrounds into black or teal.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

@@ -1,10 +1,7 @@
 """Draws a `Table` in a scroll view and repaints only lines that differ."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
-from typing import Generic, TypeVar
 
 from msgspec.structs import replace
 from textual import events
@@ -22,8 +19,7 @@ from discovery.time_units import HOUR_MS
 from tui.console.widgets.lines import Sheet, paint
 from tui.model.line_layout import centre
 
-T = TypeVar("T")
-PlaceColumns = Callable[[Sequence[Column[T]], int, CellContext, Sequence[T]], list[PlacedColumn[T]]]
+type PlaceColumns[T] = Callable[[Sequence[Column[T]], int, CellContext, Sequence[T]], list[PlacedColumn[T]]]
 
 RELAYOUT_MS = HOUR_MS
 """Columns are placed again after this time, because older rows need a date."""
@@ -33,7 +29,7 @@ HOST_TITLES = {"NODE": "HOST", "NODES": "HOSTS"}
 """Piped and exported tables keep the title NODE, because scripts rely on it."""
 
 
-class TableView(Sheet, Generic[T], can_focus=False, inherit_bindings=False):
+class TableView[T](Sheet, can_focus=False, inherit_bindings=False):
     """Shows a `Table`. The header stays while the rows scroll."""
 
     class Opened(Message):

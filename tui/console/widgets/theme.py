@@ -4,8 +4,6 @@ A role names what a piece of text is, such as `soft`, `dead` or `cpu`. `ROLE+bol
 `cpu:7` are the shades of a metric's chart.
 """
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """Base class that applies the console's theme to a Textual application."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from dataclasses import replace

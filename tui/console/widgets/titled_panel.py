@@ -4,8 +4,6 @@ Textual draws the border. The labels in it are drawn here, because Textual has o
 repaints the whole panel when that label changes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Literal
@@ -21,7 +19,7 @@ from discovery.text import clean
 from tui.console.widgets.lines import Themed, paint
 from tui.model.line_layout import as_line, centre, clip, wrapped
 
-PanelState = Literal["content", "loading", "empty", "error"]
+type PanelState = Literal["content", "loading", "empty", "error"]
 
 MIN_NOTE_CELLS = 12
 """A note that would be cut shorter than this is omitted."""

@@ -5,8 +5,6 @@ installation, the download cache, or the package index. From the cache and the i
 the package is chosen.
 """
 
-from __future__ import annotations
-
 import hashlib
 import importlib.metadata
 import importlib.util
@@ -279,7 +277,7 @@ def _wheels(folder: Path, machine: Platform) -> list[Package]:
     for path in sorted(folder.glob("*.whl")):
         try:
             name, version, _, tags = parse_wheel_filename(path.name)
-        except (InvalidWheelFilename, InvalidVersion):
+        except InvalidWheelFilename, InvalidVersion:
             logger.debug("skipping a wheel with an invalid file name")
             continue
         rank = machine.rank(tags)

@@ -1,7 +1,5 @@
 """Describes a host's platform, and decides which wheels are compatible with it. Does no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import cached_property

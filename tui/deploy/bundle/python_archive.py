@@ -3,8 +3,6 @@
 Tests, headers, pip and Tk are left out, because no agent and no daemon needs them. That halves the size.
 """
 
-from __future__ import annotations
-
 import hashlib
 import io
 import logging
@@ -38,9 +36,9 @@ KEPT = 6
 COMPRESSION = 4
 STAMP = 946_684_800
 
-Entry = tuple[str, int, bytes | str]
+type Entry = tuple[str, int, bytes | str]
 """One file: its path below `python`, its mode, and its content or the target of its symbolic link."""
-Files = Mapping[str, tuple[int, bytes | str]]
+type Files = Mapping[str, tuple[int, bytes | str]]
 """The files of a Python installation: relative path to (mode, content or symlink target)."""
 
 

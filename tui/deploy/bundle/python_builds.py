@@ -4,8 +4,6 @@ uv installs the same builds (python-build-standalone). `pythons.json` lists them
 that list. The download uses uv's settings: mirror, list of builds, folder for downloads.
 """
 
-from __future__ import annotations
-
 import gzip
 import hashlib
 import json
@@ -22,7 +20,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from http.client import HTTPException, InvalidURL
 from pathlib import Path
-from typing import IO, Any, TypeVar
+from typing import IO, Any
 from urllib.error import HTTPError
 from urllib.parse import unquote, urlsplit, urlunsplit
 
@@ -44,7 +42,6 @@ SOCKET_TIMEOUT_S = 20.0
 CHUNK = 1 << 20
 RETRY_PAUSES_S = (1.0, 3.0)
 """Pauses before the second and the third attempt at a download."""
-T = TypeVar("T")
 
 
 class DownloadError(LocalError):
@@ -119,7 +116,7 @@ def read_builds(text: bytes) -> Iterator[Build]:
     for entry in entries.values():
         try:
             build = _parse_build(entry)
-        except (AttributeError, KeyError, TypeError, ValueError):
+        except AttributeError, KeyError, TypeError, ValueError:
             continue
         if build is not None:
             yield build
@@ -172,7 +169,7 @@ def download(build: Build, folder: Path) -> Path:
     return target
 
 
-def _with_retries(attempt: Callable[[], T]) -> T:
+def _with_retries[T](attempt: Callable[[], T]) -> T:
     """Calls the download function `attempt` and returns its result. Retries after transient errors."""
     attempts = 0
     while True:
@@ -231,7 +228,7 @@ def _is_truncated(path: Path) -> bool:
             file.seek(0, os.SEEK_END)
     except EOFError:
         return True
-    except (gzip.BadGzipFile, zlib.error):
+    except gzip.BadGzipFile, zlib.error:
         return False
     return path.stat().st_size == 0
 

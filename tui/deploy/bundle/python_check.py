@@ -1,7 +1,5 @@
 """The `qd doctor` check for agents that run on a system Python or an outdated one. Does no I/O."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """Warns about operator keys that lose access in an upgrade, or that keep access after their host is removed."""
 
-from __future__ import annotations
-
 import logging
 import shlex
 from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -24,7 +22,7 @@ from tui.ops.scope import Scope, print_notice
 
 logger = logging.getLogger(__name__)
 
-KeyOnHosts = tuple[Line, list[str]]
+type KeyOnHosts = tuple[Line, list[str]]
 
 
 async def check_access(scope: Scope, mesh: str, plans: Sequence[PlannedHost], view: MeshView | None) -> None:

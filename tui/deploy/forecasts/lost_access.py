@@ -3,8 +3,6 @@
 The prediction uses the rules of the agent's migration, and does no I/O.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Collection, Iterable, Sequence
 from typing import NamedTuple

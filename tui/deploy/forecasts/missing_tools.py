@@ -1,7 +1,5 @@
 """Offers to set up what an agent needs in order to see a host's failing drives and containers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from typing import NamedTuple

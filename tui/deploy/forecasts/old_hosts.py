@@ -3,8 +3,6 @@
 Upgraded one by one, they and the upgraded hosts would report each other as down, and both would run the same daemons.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from discovery.errors import Refused

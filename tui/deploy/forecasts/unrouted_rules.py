@@ -1,7 +1,5 @@
 """Names the stored alert rules that start to notify contacts once their mesh is upgraded from a release that is too old."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable
 

@@ -1,12 +1,9 @@
 """Predicts which monitoring a host loses when its root agent becomes read-only."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import Counter
 from collections.abc import Container, Iterable, Iterator
-from typing import TYPE_CHECKING
 
 from agent.protocol.lists.checks import CHECKS, COMMAND, DISABLED, ListedCheck
 from agent.protocol.lists.daemons import DAEMONS
@@ -18,10 +15,8 @@ from agent.protocol.ops.probe_result import PING_NEEDS_GRANT
 from discovery.errors import QuarterdeckError
 from discovery.text import clean
 from discovery.wording import counted, some_names
-
-if TYPE_CHECKING:
-    from tui.client.client import Client
-    from tui.deploy.installer.user_limits import UserLimits
+lazy from tui.client.client import Client
+lazy from tui.deploy.installer.user_limits import UserLimits
 
 logger = logging.getLogger(__name__)
 

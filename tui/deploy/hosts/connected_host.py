@@ -1,13 +1,11 @@
 """The first stage of a host in `qd deploy` or `qd undeploy`: ssh is connected, and the install paths are chosen."""
 
-from __future__ import annotations
-
 import logging
 import shlex
 from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from agent.system.install.systemd_unit import UnitPaths
 from tui.deploy.hosts.service_choice import Request, means_system
@@ -27,7 +25,6 @@ REMOVE_CONTAINER = (
     "remove the container and its volume there (`docker compose down --volumes`), then run `qd forget NODE`"
 )
 MAX_RECONNECTS = 4
-T = TypeVar("T")
 
 
 class ConnectedHost:
@@ -87,7 +84,7 @@ class ConnectedHost:
             return await step()
         return await self._with_reconnect(step)
 
-    async def _with_reconnect(self, step: Callable[[], Awaitable[T]]) -> T:
+    async def _with_reconnect[T](self, step: Callable[[], Awaitable[T]]) -> T:
         """Runs `step`, reconnecting and retrying if a proxied ssh connection is lost.
 
         The proxy may be an agent that this deployment has just restarted.

@@ -1,7 +1,5 @@
 """The second stage of a host in `qd deploy` or `qd undeploy`: its existing installation has been inspected."""
 
-from __future__ import annotations
-
 import logging
 import re
 from functools import partial

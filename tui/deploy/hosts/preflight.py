@@ -3,8 +3,6 @@
 Each check returns the error, or an empty string. A file system that couldn't be probed passes: the copy reports its errors.
 """
 
-from __future__ import annotations
-
 import math
 import shlex
 

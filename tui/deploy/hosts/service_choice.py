@@ -1,7 +1,5 @@
 """Decides whether `qd deploy` or `qd undeploy` targets a host's system service or the login user's service."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass
 

@@ -3,8 +3,6 @@
 This module is sent to the host with `on_host`, so it uses the standard library only.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import pwd

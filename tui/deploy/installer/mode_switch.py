@@ -6,8 +6,6 @@ modes. While the drop-in exists, systemd gives the agent's home to the agent's u
 This module is sent to the host with `on_host`, so it uses only the standard library and `ssh_login.SENT`.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import logging

@@ -4,8 +4,6 @@ The setting is also written where needrestart isn't installed yet. A user's serv
 alone. This module is sent to the host with `on_host`, so it uses the standard library only.
 """
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 

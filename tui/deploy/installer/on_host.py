@@ -6,8 +6,6 @@ The first line on stdin is the order, a JSON request, followed by its payload. L
 are responses: progress or the result. Every order is idempotent.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl

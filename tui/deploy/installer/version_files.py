@@ -3,8 +3,6 @@
 This module is sent to the host with `on_host`, so it uses only the standard library and `ssh_login.SENT`.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import shutil

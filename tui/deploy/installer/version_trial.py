@@ -5,8 +5,6 @@ Until the new version is verified, an extra systemd unit restores the previous v
 This module is sent to the host with `on_host`, so it uses only the standard library and `ssh_login.SENT`.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import shutil

@@ -3,8 +3,6 @@
 Without this step the mesh knows only the operator key that Quarterdeck generated.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shlex
 from collections.abc import Collection, Sequence

@@ -4,8 +4,6 @@ A generated operator key has no passphrase, and would give root on every host to
 protects the ssh key therefore gets that key as the admin instead.
 """
 
-from __future__ import annotations
-
 import discovery.links  # noqa: F401  # isort: skip  (imports asyncssh through asyncssh_import)
 
 import asyncio

@@ -1,7 +1,5 @@
 """Decides whether a host has to be admitted, and whether it may hold all secrets. Pure."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Collection
 from dataclasses import dataclass

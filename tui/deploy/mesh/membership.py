@@ -1,7 +1,5 @@
 """The mesh side of `qd deploy` and `qd undeploy`: connects to an agent, waits for nodes, and drains and removes nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import logging
@@ -41,6 +39,9 @@ from tui.keys.known_agents import KnownAgents
 from tui.keys.known_hosts import KnownHost, KnownHosts, SshLogin
 from tui.ops.op_result import SUCCESS_RESULTS, OpResult
 from tui.ops.scope import Scope, print_notice
+lazy from agent.protocol.ops.operator_lines import portable_line
+lazy from agent.system.home.hanging import Hanging, is_hanging
+lazy from tui.ops.sender import OpSender
 
 logger = logging.getLogger(__name__)
 
@@ -196,8 +197,6 @@ class MeshMembership:
 
     async def require_usable(self) -> None:
         """Raises Hanging if the only available agent is local and unresponsive, and Refused if the login is refused."""
-        from agent.system.home.hanging import Hanging, is_hanging
-
         if await self.find() is not None:
             return
         home = self.scope.home
@@ -255,8 +254,6 @@ class MeshMembership:
 
     async def grant(self, key: str, role: str) -> str:
         """Gives a public key a role, as `qd operators grant` does. Returns the error, or an empty string."""
-        from agent.protocol.ops.operator_lines import portable_line
-
         fields = {"line": portable_line(key, role)}
         try:
             client = await self.client()
@@ -470,8 +467,6 @@ class MeshMembership:
         return failures
 
     async def _act(self, client: Client, verb: str, target: str, fields: Mapping[str, object]) -> OpResult:
-        from tui.ops.sender import OpSender
-
         return await OpSender(client, await self.scope.signer()).act(verb, target, fields)
 
     async def others_stay(self, leaving: Collection[str]) -> bool:

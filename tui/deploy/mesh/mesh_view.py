@@ -1,7 +1,5 @@
 """Reads the hosts and operators of a mesh, before `qd deploy` changes a host."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 

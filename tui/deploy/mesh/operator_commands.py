@@ -1,7 +1,5 @@
 """Formats the `qd operators` commands that `qd deploy` and `qd undeploy` suggest."""
 
-from __future__ import annotations
-
 import shlex
 
 from agent.system.home import Home

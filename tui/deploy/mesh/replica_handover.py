@@ -1,7 +1,5 @@
 """Decides whether replicated data survives the removal of nodes by `qd undeploy`. Does no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 
 from agent.protocol.lists.chains import ListedChain, is_system_chain

@@ -1,7 +1,5 @@
 """Chooses the names of new nodes, without I/O. A reinstalled host reuses its former node's name if that node is down."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 

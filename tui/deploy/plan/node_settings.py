@@ -1,20 +1,16 @@
 """The third stage of a host in `qd deploy`: the name and the settings of its node, and the nodes that it replaces."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-if TYPE_CHECKING:
-    from tui.deploy.hosts.inspected_host import InspectedHost
-    from tui.deploy.mesh.membership import MeshMembership
-    from tui.deploy.plan.node_names import KnownNode
+from agent.protocol.settings.options import DEFAULT_KIND
+from tui.deploy.hosts.inspected_host import InspectedHost
+lazy from tui.deploy.mesh.membership import MeshMembership
+lazy from tui.deploy.plan.node_names import KnownNode, former_name, known_nodes, node_name, remembered_nodes
 
 logger = logging.getLogger(__name__)
-
-KIND = "compute"
 
 
 @dataclass(frozen=True)
@@ -66,8 +62,6 @@ async def choose_settings(
     inspected: Sequence[InspectedHost], membership: MeshMembership, options: dict[str, Any]
 ) -> list[NamedHost]:
     """Chooses each host's node name and settings. Marks the hosts that can't join as failed, and omits them."""
-    from tui.deploy.plan.node_names import known_nodes, node_name, remembered_nodes
-
     nodes = known_nodes(await membership.rows())
     hosts = _eligible_hosts(inspected, membership.mesh)
     connected = {host.name: (host.facts["hostname"], host.facts["address"]) for host in hosts}
@@ -106,8 +100,6 @@ def _reserve_names(
     hosts: Sequence[InspectedHost], nodes: Sequence[KnownNode], taken: set[str], requested: str | None
 ) -> dict[str, str]:
     """Returns each host's installed, requested or former node name, by ssh destination. Adds new names to `taken`."""
-    from tui.deploy.plan.node_names import former_name
-
     reserved = {}
     for host in hosts:
         name = requested or former_name(nodes, host.facts["hostname"], host.facts["address"])
@@ -168,7 +160,7 @@ def _build_named_host(
     predecessor = replaced[0] if replaced and host.installed["blank"] else None
     tags, change = _tags_and_change(host, predecessor, options)
     inherited_kind = predecessor.kind if predecessor else None
-    kind = options["kind"] or record.get("kind") or inherited_kind or KIND
+    kind = options["kind"] or record.get("kind") or inherited_kind or DEFAULT_KIND
     inherited_role = predecessor.max_role if predecessor and predecessor.max_role != "admin" else None
     max_role = options["max_role"] or inherited_role
     read_only = options.get("read_only")

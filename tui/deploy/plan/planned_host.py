@@ -1,7 +1,5 @@
 """The fourth stage of a host in `qd deploy`: its Python and Quarterdeck archives are built and ready to install."""
 
-from __future__ import annotations
-
 import os
 import re
 import secrets

@@ -1,13 +1,11 @@
 """Chooses each host's Python interpreter, uploaded or the system's, and builds the matching package archives."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import sys
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from agent.system.home import Home
 from discovery.errors import LocalError
@@ -24,7 +22,6 @@ logger = logging.getLogger(__name__)
 
 BUNDLED = "bundled"
 SYSTEM = "system"
-T = TypeVar("T")
 
 
 class Planner:
@@ -65,7 +62,7 @@ class Planner:
             raise HostError(problem)
         return plan
 
-    async def _once(self, make: Callable[..., T], *arguments: object) -> T:
+    async def _once[T](self, make: Callable[..., T], *arguments: object) -> T:
         """Runs a blocking function in a thread, once per set of arguments. All callers share the result."""
         key = (make, *arguments)
         if key not in self._tasks:

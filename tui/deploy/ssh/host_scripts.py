@@ -3,8 +3,6 @@
 The scripts need only `sh`, `tar` and coreutils, and print their results as lines of `quarterdeck KEY=VALUE`.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping

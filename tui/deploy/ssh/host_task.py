@@ -1,21 +1,19 @@
 """Tracks the progress and result of each host in `qd deploy` and `qd undeploy`."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time
 from collections.abc import Awaitable, Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any
 
 from discovery.errors import LocalError, QuarterdeckError
 from tui.exit_codes import FAILED, NOT_AUTHORISED, OK, UNREACHABLE, status_of
 from tui.ops.scope import print_notice
+lazy from tui.deploy.ssh.ssh_login import HostError, destination
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
 KEYS = ("host", "node", "result", "step", "reason", "version", "took_ms")
 STEP_TEXTS = {
     "connect": "connect",
@@ -68,10 +66,8 @@ class HostTask:
     def fail_with(self, error: QuarterdeckError) -> None:
         self.fail(str(error), FAILED if isinstance(error, LocalError) else status_of(error))
 
-    async def guarded(self, work: Awaitable[T]) -> T | None:
+    async def guarded[T](self, work: Awaitable[T]) -> T | None:
         """Awaits `work` and returns its result. On an error, marks only this host as failed and returns None."""
-        from tui.deploy.ssh.ssh_login import HostError
-
         try:
             return await work
         except HostError as error:
@@ -87,11 +83,9 @@ class HostTask:
 
 
 def host_tasks(hosts: Sequence[str]) -> list[HostTask]:
-    from tui.deploy.ssh.ssh_login import destination
-
     return [HostTask(destination(host)) for host in dict.fromkeys(hosts)]
 
 
-async def gather_successful(steps: Iterable[Awaitable[T | None]]) -> list[T]:
+async def gather_successful[T](steps: Iterable[Awaitable[T | None]]) -> list[T]:
     """Runs per-host steps concurrently and returns their results, omitting the None of each failed host."""
     return [host for host in await asyncio.gather(*steps) if host is not None]

@@ -1,7 +1,5 @@
 """Finds the public key with which ssh logged in, from the log of that login."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

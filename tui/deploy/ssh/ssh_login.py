@@ -1,7 +1,5 @@
 """One multiplexed connection to a host, through the system's ssh and the operator's ssh configuration."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gzip

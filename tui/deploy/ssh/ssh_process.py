@@ -4,8 +4,6 @@ If `qd deploy` is killed, the kernel signals this wrapper, which stops ssh and d
 ControlPersist leaves a second ssh in the background. The wrapper asks that ssh to exit after its last session.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import os
@@ -16,6 +14,8 @@ import subprocess
 import sys
 from collections.abc import Callable
 from types import FrameType
+
+lazy import psutil
 
 PR_SET_PDEATHSIG = 1
 """The prctl(2) option that requests a signal when the parent process exits."""
@@ -52,7 +52,6 @@ def main() -> int:
     if ssh is not None:
         ssh.terminate()
         ssh.wait()
-    import psutil  # Imported late to save memory: a deployment runs one wrapper per host.
 
     for process in psutil.Process().children():
         with contextlib.suppress(psutil.Error):

@@ -4,8 +4,6 @@ The password is written to sudo's standard input, and only in response to sudo's
 a sudo that doesn't ask can't pass it on to the program.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shlex
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Formats one alert for `qd alerts show` and the console: its state, its timeline, and the outcome for each contact."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from agent.protocol.lists.alerts import HELD, LEFT_OUT, SENT, ContactDecision

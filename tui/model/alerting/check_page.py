@@ -1,7 +1,5 @@
 """Formats the results, history and state changes of one check."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from agent.protocol.lists.checks import (

@@ -1,7 +1,5 @@
 """Computes and formats a check's uptime for a range of UTC days, including the parts that have no data."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from datetime import date, timedelta
 

@@ -1,7 +1,5 @@
 """Draws a time series as an area chart with a gradient and axis labels. Missing data is a gap, never zero."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Formats the recent failures of one host: as a timeline, and as a list."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass

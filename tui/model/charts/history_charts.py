@@ -1,17 +1,13 @@
 """Builds charts of the metrics that only a host's stored history has, such as disk throughput."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from agent.protocol.host_metrics import HOST_METRICS
 from agent.text import formatting
 from agent.views.drawing.graph import metric_axis_top, read_metric, read_shares
 from tui.model.charts.area_chart import Chart
 from tui.model.charts.host_charts import MetricChart
-
-if TYPE_CHECKING:
-    from agent.protocol.api.history import LoadSeries
+lazy from agent.protocol.api.history import LoadSeries
 
 
 class HistoryMetric(NamedTuple):

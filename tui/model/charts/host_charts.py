@@ -1,7 +1,5 @@
 """Builds the CPU, Memory and Network charts of one host. Pure."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Draws events or failures on a shared time axis, with a row for each host."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from typing import NamedTuple

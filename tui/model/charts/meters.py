@@ -1,7 +1,5 @@
 """Meters and sparklines for table rows and cards. Values are shares of 1, or None if unknown."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from agent.text.formatting import load_share

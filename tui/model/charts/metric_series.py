@@ -4,21 +4,17 @@ Agents store one sample a minute, which is too coarse for a host that has just s
 samples that it sees live, and uses stored samples wherever it has none.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Literal, NamedTuple
+from typing import Literal, NamedTuple
 
 from agent.text.formatting import finite_number, list_of
 from agent.views.fleet.node_row import STALE_PERIODS, NodeRow
 from discovery.time_units import MINUTE_MS
+lazy from agent.protocol.api.history import LoadSeries
 
-if TYPE_CHECKING:
-    from agent.protocol.api.history import LoadSeries
-
-Metric = Literal["cpu", "mem", "net_in_bytes_s", "net_out_bytes_s"]
+type Metric = Literal["cpu", "mem", "net_in_bytes_s", "net_out_bytes_s"]
 METRICS: tuple[Metric, ...] = ("cpu", "mem", "net_in_bytes_s", "net_out_bytes_s")
 LIVE_INTERVAL_MS = 5_000
 """Agents measure their host at this interval."""
@@ -38,7 +34,7 @@ class Sample(NamedTuple):
     """The highest measurement, if `value` is an average."""
 
 
-Series = Mapping[Metric, Sequence[Sample]]
+type Series = Mapping[Metric, Sequence[Sample]]
 """The samples of each metric, oldest first."""
 
 

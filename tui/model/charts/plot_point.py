@@ -1,7 +1,5 @@
 """The time cursor in a host's charts, and the services that used the most CPU and memory at that time."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

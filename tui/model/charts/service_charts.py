@@ -1,7 +1,5 @@
 """Builds the CPU and Memory charts of one service, scaled to that service. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Draws the recent states of a check as a bar."""
 
-from __future__ import annotations
-
 from agent.views.drawing.spans import Line, merge_spans
 
 _SEVERITY = "-upd"

@@ -1,7 +1,5 @@
 """Selects and formats the latest events for a dashboard panel."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Reversible, Sequence
 from dataclasses import dataclass
 from itertools import islice

@@ -5,8 +5,6 @@ later than the selected time, the `from` field of the first one gives its state.
 began after the node's last event and before the selected time. If no rule applies, the state is unknown.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple

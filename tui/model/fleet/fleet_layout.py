@@ -1,7 +1,5 @@
 """Divides the Fleet dashboard between its panels."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 BORDER_LINES = 2

@@ -3,12 +3,9 @@
 Each column names its type of cell in `FleetColumn.graphic`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from functools import lru_cache, partial
-from typing import TYPE_CHECKING
 
 from agent.text import formatting
 from agent.text.safe_text import elide, pad
@@ -21,12 +18,10 @@ from discovery.lifecycle import CauseCode
 from tui.model.agent_version import runs_other_version
 from tui.model.charts.failure_ring import HostFailures, timeline
 from tui.model.charts.meters import PERCENT_CELLS, labelled_meter, percent, sparkline
+lazy from agent.views.fleet.fleet_columns import Graphic, NodeCell
 
-if TYPE_CHECKING:
-    from agent.views.fleet.fleet_columns import Graphic, NodeCell
-
-FailureLookup = Callable[[NodeRow], HostFailures]
-FailingServices = Callable[[NodeRow], int | None]
+type FailureLookup = Callable[[NodeRow], HostFailures]
+type FailingServices = Callable[[NodeRow], int | None]
 """Returns the number of a host's daemons, units and containers that have a problem; None if unknown."""
 
 STATE_CELLS = 8

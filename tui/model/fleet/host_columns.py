@@ -1,7 +1,5 @@
 """Orders and lays out the fleet's columns on the dashboard. `agent.views.fleet.fleet_columns` declares them."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 

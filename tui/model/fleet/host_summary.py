@@ -1,7 +1,5 @@
 """The line about the selected host on the Fleet dashboard."""
 
-from __future__ import annotations
-
 from agent.text.formatting import age
 from agent.text.safe_text import elide, shorten_reason
 from agent.views.drawing.glyphs import Glyphs

@@ -1,9 +1,7 @@
 """The contents of an incident file: what the nodes of a fleet reported about a span of time. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
-from typing import TYPE_CHECKING, Any, TypedDict
+from typing import TYPE_CHECKING, Any, TypedDict  # noqa: TID251 - some types differ at run time
 
 import msgspec
 

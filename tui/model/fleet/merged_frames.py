@@ -3,13 +3,10 @@
 The hosts of a mesh that stops responding stay in the stream, with an unknown state.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from itertools import islice
-from typing import TypeVar
 
 from agent.protocol.api.events import Event
 from agent.protocol.api.lists import Row
@@ -25,7 +22,6 @@ MESHES_INTERVAL_S = 1.0
 """Interval at which the lists of meshes are merged. A new list from the primary mesh is merged immediately."""
 AGING_MIN_S = 0.5
 """Minimum age of a stored row at which its durations are adjusted. A younger row is forwarded without a copy."""
-Entry = TypeVar("Entry", AckedAlert, ActiveSilence)
 
 
 @dataclass
@@ -289,7 +285,9 @@ def _unheard_ms(streams: dict[str, _Stream]) -> int | None:
     return min(times)
 
 
-def _label_with_mesh(by_mesh: dict[str, list[Entry] | None]) -> list[Entry]:
+def _label_with_mesh[Entry: (AckedAlert, ActiveSilence)](
+    by_mesh: dict[str, list[Entry] | None],
+) -> list[Entry]:
     """Concatenates the meshes' lists. If there are several meshes, each entry gets its mesh's name under `in_mesh`."""
     labelled: list[Entry] = []
     for mesh, entries in by_mesh.items():

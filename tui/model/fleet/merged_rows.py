@@ -4,8 +4,6 @@ Reports overlap, because an agent also reports on meshes other than its own. Dat
 precedence.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal

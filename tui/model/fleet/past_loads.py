@@ -1,7 +1,5 @@
 """Decodes the load history that the nodes recorded, for showing the fleet at an earlier time."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -17,7 +15,7 @@ from discovery.wording import counted
 RECORD_MAX_AGE_MS = 180_000
 """Maximum age of a record at the selected time. Nodes record their load once a minute."""
 SAMPLES_MAX = 1_024
-_Sample = tuple[float, Sequence[int | None]]
+type _Sample = tuple[float, Sequence[int | None]]
 """The time of a record, and its values: CPU, memory, disk, running daemons and all daemons."""
 
 

@@ -1,7 +1,5 @@
 """Formats problems as aligned lines: host, title, age and cause."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 

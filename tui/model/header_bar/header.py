@@ -1,7 +1,5 @@
 """Lays out the console's header: tabs at the left; warnings, meshes, state counts and clock at the right."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Lays out the left part of the header: the product name and a tab for each view."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple
 

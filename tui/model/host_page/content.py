@@ -1,7 +1,5 @@
 """The typed content of a panel with selectable rows, and its loading and error states."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Literal

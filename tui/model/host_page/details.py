@@ -1,7 +1,5 @@
 """Builds the panels of a host's details and of its agent's state."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Literal

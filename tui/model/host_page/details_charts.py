@@ -1,9 +1,6 @@
 """Builds a chart of every recorded metric, for the details of a host."""
 
-from __future__ import annotations
-
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 from tui.model.charts.history_charts import (
     FULLEST_DISK,
@@ -15,9 +12,7 @@ from tui.model.charts.history_charts import (
 )
 from tui.model.charts.host_charts import HostCharts, MetricChart
 from tui.model.host_page.content import HostState
-
-if TYPE_CHECKING:
-    from agent.protocol.api.history import LoadSeries
+lazy from agent.protocol.api.history import LoadSeries
 
 _STORED_METRICS = (
     HistoryMetric("load", "Load average", "cpu"),

@@ -1,7 +1,5 @@
 """Arranges the panels of a host's details, and of its agent's state, on tabs that each fill the terminal."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
@@ -18,8 +16,8 @@ from tui.model.host_page.layout import (
 )
 from tui.model.host_page.problems import problems
 
-PanelNames = tuple[str, ...]
-Tabs = Mapping[str, list[PanelNames]]
+type PanelNames = tuple[str, ...]
+type Tabs = Mapping[str, list[PanelNames]]
 """The rows of panels on each tab, by the tab's title."""
 
 WIDE_FROM_CELLS = 130

@@ -1,7 +1,5 @@
 """Formats the agent's internal state for a node's page: its connection, build, decisions and counters."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from agent.text import formatting

@@ -1,7 +1,5 @@
 """Formats the facts about a host that several of its panels show."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from agent.protocol.host_metrics import HOST_METRICS

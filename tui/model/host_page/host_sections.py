@@ -1,7 +1,5 @@
 """Formats a host's hardware, images, patches and changes for the panels of its page."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from agent.host.changes.hint import hint_text, is_bookkeeping

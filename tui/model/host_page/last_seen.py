@@ -1,7 +1,5 @@
 """Formats the last report that a dead node sent to its neighbours."""
 
-from __future__ import annotations
-
 from agent.protocol.lists.processes import PROCESSES
 from agent.text import formatting
 from agent.text.log_levels import level_of

@@ -1,7 +1,5 @@
 """Chooses the panels of the host page that fit the terminal, and their heights."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 

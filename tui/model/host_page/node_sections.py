@@ -3,8 +3,6 @@
 `passed_ms` is the time since the node's response arrived. It is added to ages and subtracted from countdowns.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sized
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Builds the content of the host page's panels for a given width."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

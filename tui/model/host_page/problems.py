@@ -1,7 +1,5 @@
 """The heading and the Problems panel of the host page."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from dataclasses import replace

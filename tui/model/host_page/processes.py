@@ -1,7 +1,5 @@
 """Formats a host's busiest processes, and finds the service of each."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Reads the replicas from a node's page."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from agent.protocol.api.engine_snapshot import ReplicaStatus

@@ -1,13 +1,11 @@
 """The latest responses about one host, and the state of each request."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 
 from agent.protocol.lists import LISTS, WATCHED
 from agent.protocol.lists.daemons import HOST_KINDS
-from agent.protocol.lists.list_spec import AnyRow, Listed, ListSpec, R
+from agent.protocol.lists.list_spec import AnyRow, Listed, ListSpec
 from agent.protocol.lists.listing import Listing
 from agent.protocol.lists.services import with_services
 from agent.views.lists.checks import CheckRow
@@ -104,7 +102,7 @@ class HostReport:
             )
         return self._services[is_online]
 
-    def rows(self, spec: ListSpec[R]) -> list[R]:
+    def rows[R: Listed](self, spec: ListSpec[R]) -> list[R]:
         """Returns the host's rows of a list, such as `DISKS`."""
         return spec.decode(self.sources[spec.name].rows)
 

@@ -1,7 +1,5 @@
 """Decides which rows the host page shows, in which order, and which of them are problems."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import cast
 

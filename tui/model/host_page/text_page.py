@@ -1,7 +1,5 @@
 """Prints the panels of the host page one below the other, for `qd node` and the clipboard."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from agent.text import formatting

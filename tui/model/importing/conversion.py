@@ -4,8 +4,6 @@ The same rules apply to every tool: passwords are never printed, names are uniqu
 original monitor is commented out.
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import re

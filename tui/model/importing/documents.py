@@ -1,7 +1,5 @@
 """Parses another tool's JSON or YAML file, with limits on size and depth, and passes it to that tool's reader."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from typing import ClassVar

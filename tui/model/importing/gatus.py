@@ -3,8 +3,6 @@
 The keys and their effects are those of Gatus' `config/endpoint`, `config/maintenance` and `client/config.go`.
 """
 
-from __future__ import annotations
-
 import json
 import operator
 import re
@@ -24,7 +22,7 @@ from discovery.wording import some_names
 from tui.model.importing.monitor import ALL_STATUSES, Monitor, Source, convert_row, read_each, url_authority
 from tui.model.importing.variables import Variables, unfilled_names
 
-Flag = bool | str
+type Flag = bool | str
 
 LISTS = ("endpoints", "external-endpoints", "suites")
 COMPARISONS = {

@@ -1,7 +1,5 @@
 """Reads the response of Healthchecks' `/api/v3/checks/`. Its fields are those of `Check.to_dict` in `hc/api/models.py`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 

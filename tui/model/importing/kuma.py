@@ -3,8 +3,6 @@
 The fields and their effects are those of Kuma's `server/model/monitor.js`, `maintenance.js` and `server/monitor-types`.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import re
@@ -12,7 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 import msgspec
 from msgspec import Meta
@@ -20,10 +18,9 @@ from msgspec import Meta
 from agent.text.quantities import duration_text
 from tui.model.importing.monitor import Monitor, Source, convert_row, read_each, url_authority
 
-T = TypeVar("T")
-Row = Mapping[str, object]
-Seconds = Annotated[float, Meta(ge=-1, le=1e10)]
-Count = Annotated[int, Meta(ge=0, le=1_000_000)]
+type Row = Mapping[str, object]
+type Seconds = Annotated[float, Meta(ge=-1, le=1e10)]
+type Count = Annotated[int, Meta(ge=0, le=1_000_000)]
 
 HTTP_TYPES = ("http", "keyword", "json-query", "real-browser")
 _SERVICE_ADVICE = (
@@ -374,7 +371,7 @@ def _read_dns(monitor: Monitor, row: _Row) -> None:
     monitor.set_lookup(url_authority(server, port), row.hostname.strip(), row.dns_resolve_type)
 
 
-def _parse_json_field(text: str, expected_type: type[T], field_name: str) -> T:
+def _parse_json_field[T](text: str, expected_type: type[T], field_name: str) -> T:
     try:
         return msgspec.json.decode(text, type=expected_type)
     except (msgspec.DecodeError, RecursionError, UnicodeError) as error:

@@ -1,11 +1,8 @@
 """The tool-independent form of an imported monitor, and the helpers that all readers share."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 import msgspec
 
@@ -20,8 +17,6 @@ from tui.model.spec.check_entries import Value
 
 logger = logging.getLogger(__name__)
 
-
-T = TypeVar("T")
 
 READABLE_HEADERS = ("accept", "content-type", "host", "user-agent")
 ALL_STATUSES = range(200, 600)
@@ -149,7 +144,7 @@ def _as_ranges(statuses: Collection[int]) -> list[int | str]:
     return ranges
 
 
-def read_each(rows: Sequence[object], row_type: type[T], read: Callable[[T], Monitor]) -> list[Monitor]:
+def read_each[T](rows: Sequence[object], row_type: type[T], read: Callable[[T], Monitor]) -> list[Monitor]:
     """Converts each row to `row_type`, and calls `read` to build its monitor.
 
     If either step raises ValueError, the row becomes a placeholder monitor that has only a title and the reason why it
@@ -169,7 +164,7 @@ def read_each(rows: Sequence[object], row_type: type[T], read: Callable[[T], Mon
     return monitors
 
 
-def convert_row(row: object, row_type: type[T]) -> T:
+def convert_row[T](row: object, row_type: type[T]) -> T:
     """Converts a row to `row_type`, using the defaults for null and empty strings.
 
     Raises ValueError if the row is invalid. The message quotes none of its values.

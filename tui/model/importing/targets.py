@@ -3,8 +3,6 @@
 This applies to names that only the previous monitoring tool could resolve, such as the name of a Docker container.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Fills environment variables into a Gatus configuration, and keeps credentials out of the values that are printed."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 

@@ -1,7 +1,5 @@
 """Describes what depends on a node and which nodes can't reach each other, for the Map."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from agent.protocol.api.engine_snapshot import Key
@@ -15,7 +13,7 @@ from agent.views.lists.daemons import DaemonRow
 from discovery.text import clean
 from tui.model.ops.blast_radius import forecast
 
-Pages = Mapping[str, NodePage]
+type Pages = Mapping[str, NodePage]
 """Page of each node, by node id."""
 NAMES_MAX = 6
 

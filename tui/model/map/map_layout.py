@@ -4,8 +4,6 @@ The console's own mesh, the hub, is at the top left, because all known links beg
 the hub. The rest fill rows below.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace

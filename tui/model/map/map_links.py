@@ -3,8 +3,6 @@
 Indirect and lost connections are dashed.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

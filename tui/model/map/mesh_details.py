@@ -1,7 +1,5 @@
 """The content of the panels below the table of meshes. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from agent.text import formatting

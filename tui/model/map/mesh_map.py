@@ -1,7 +1,5 @@
 """The content of the Map: nodes grouped by mesh, and the labels of each mesh's panel. Pure."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Draws a node on the Map: as a full card, a small card or a compact cell. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

@@ -3,8 +3,6 @@
 The forecast contains only what follows from this view, and says how old the view is.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass

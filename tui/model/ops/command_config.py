@@ -5,8 +5,6 @@ not turn an argument into an option, and must not be part of a script. Within a 
 it must not contain shell metacharacters.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -44,9 +42,9 @@ class CustomCommand:
     """True if the output stays on the terminal until Enter is pressed."""
 
 
-Fields = Mapping[str, Iterable[str]]
+type Fields = Mapping[str, Iterable[str]]
 """Field names of a row, by view."""
-KeyInUse = Callable[[str, frozenset[str]], str]
+type KeyInUse = Callable[[str, frozenset[str]], str]
 """A function that returns the action to which a key is bound in the given views; empty if the key is free."""
 
 

@@ -1,7 +1,5 @@
 """The output and results of one command on several hosts, with bounded memory. Pure."""
 
-from __future__ import annotations
-
 import codecs
 from collections import deque
 from collections.abc import Sequence
@@ -11,8 +9,8 @@ from agent.views.fleet.node_row import NodeRow
 from discovery.text import clean
 from tui.model.ops.output_mux import clean_lines
 
-Stream = Literal["out", "err"]
-RunState = Literal["waiting", "running", "succeeded", "failed", "stopped"]
+type Stream = Literal["out", "err"]
+type RunState = Literal["waiting", "running", "succeeded", "failed", "stopped"]
 
 STREAMS: tuple[Stream, ...] = ("out", "err")
 HOST_LINES_MAX = 2000

@@ -1,7 +1,5 @@
 """Formats a `CommandRun` for the console's Output view. Pure."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """Builds the arguments of a rolling job, and describes its plan, progress and result. Pure."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Describes the effect that an op would have on a single node, for the forecast. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from agent.protocol.ops.message import VERBS, role_suffices

@@ -3,8 +3,6 @@
 The tray is the console's status area for running and recently finished ops.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 from collections.abc import Callable, Mapping

@@ -4,8 +4,6 @@ One host's output is shown as it arrives, while the others are buffered. If othe
 switches when the current host finishes, has been silent for SILENT_S, or has been shown for TURN_S.
 """
 
-from __future__ import annotations
-
 import codecs
 import hashlib
 import re

@@ -1,7 +1,5 @@
 """Warns about the services and guests that a job's reboot of a host stops. Pure."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Sequence
 

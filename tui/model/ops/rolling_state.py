@@ -3,8 +3,6 @@
 A node has recovered if its state is as good as before, and if it reports that all its daemons are running again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 

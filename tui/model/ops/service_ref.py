@@ -1,7 +1,5 @@
 """Parses references to single daemons, units and containers, and forecasts ops on them. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 

@@ -1,17 +1,12 @@
 """Groups containers by Compose project, and orders the operations on a project."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
-from typing import TypeVar
 
 from agent.protocol.lists.services import ListedService
 from agent.protocol.ops.message import VERBS_IN_TURN
 from agent.views.filters.locator import Locator
 from agent.views.lists.daemons import DaemonRow, daemon_key
 from discovery.wording import counted
-
-T = TypeVar("T")
 
 VERBS_NEEDING_DEPENDENCIES = ("start", "restart")
 """As in Compose, these skip a project's later stages after a failure. A stop stops as much as it can."""
@@ -109,7 +104,7 @@ def project_containers(services: Iterable[ListedService], name: str) -> list[Lis
     return sorted(members, key=lambda each: (each.start_order, each.name))
 
 
-def operation_stages(
+def operation_stages[T](
     verb: str, items: Sequence[T], start_order: Callable[[T], int | None], host: Callable[[T], str]
 ) -> list[list[T]]:
     """Splits the targets of an operation into consecutive stages.

@@ -1,7 +1,5 @@
 """Lays out the description of one service, for `qd service` and the console."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from agent.protocol.lists.host_details import DescribedService

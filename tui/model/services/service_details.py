@@ -1,7 +1,5 @@
 """Describes the selected service or Compose project for the Details panel."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from agent.text import formatting

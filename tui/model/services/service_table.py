@@ -1,7 +1,5 @@
 """The console's table of services: its columns, and containers grouped below their Compose project."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 

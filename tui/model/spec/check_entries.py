@@ -1,16 +1,13 @@
 """Writes `[[check]]` entries as TOML that can be appended to a spec, for `qd import` and `qd suggest`. Pure."""
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TypeAlias
 
 from discovery.text import clean
 
-Value: TypeAlias = "str | int | bool | Sequence[Value] | Mapping[str, Value]"
+type Value = str | int | bool | Sequence[Value] | Mapping[str, Value]
 
 HEADER = """\
 # Add these checks to your spec. Don't apply them alone: `qd apply` removes whatever its file lacks.

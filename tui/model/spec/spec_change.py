@@ -1,19 +1,14 @@
 """Formats the preview of a new spec: the daemons that stop, the planned actions, and the diff of the text."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from difflib import unified_diff
-from typing import TYPE_CHECKING
 
 from agent.text.safe_text import wrap
 from agent.views.drawing.spans import Line
 from discovery.text import clean
 from discovery.wording import counted
-
-if TYPE_CHECKING:
-    from agent.spec.diff import SpecDiff
+lazy from agent.spec.diff import SpecDiff
 
 CONTEXT_LINES = 2
 """Number of unchanged lines around a changed one."""

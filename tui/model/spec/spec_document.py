@@ -4,8 +4,6 @@ tomlkit edits one section at a time. Given a whole file, it would regroup interl
 `[[check]]`), and delete the comments above an entry together with the preceding entry.
 """
 
-from __future__ import annotations
-
 import re
 import tomllib
 from collections.abc import Iterable, Iterator, Mapping

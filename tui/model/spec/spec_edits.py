@@ -1,11 +1,10 @@
 """Small changes to a spec, which the CLI and the console share. Each can be repeated on a newer spec. Pure."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Protocol
+lazy from difflib import get_close_matches
 
 from agent.protocol.ops.endpoint import PARAMETER_MARK, is_parameter_name
 from agent.spec.parser import read_spec
@@ -158,8 +157,6 @@ class Ignore:
 
 
 def _check_index(spec: FleetSpec, name: str) -> int:
-    from difflib import get_close_matches
-
     names = [check.name for check in spec.check]
     if name in names:
         return names.index(name)

@@ -1,19 +1,17 @@
 """Finds the entries that a new spec removes or reverts, and the specs that changed them. Pure."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from typing import Any, Literal, TypeAlias
+from typing import Any, Literal
 
 import msgspec
 
 from agent.spec.spec_file import FleetSpec
 
-Values: TypeAlias = dict[str, set[bytes]]
+type Values = dict[str, set[bytes]]
 """The values of an entry as JSON, by key. Unnamed entries with the same label are merged."""
-Entries: TypeAlias = dict[str, Values]
+type Entries = dict[str, Values]
 """The entries of a spec by label, such as `check shop`."""
 
 

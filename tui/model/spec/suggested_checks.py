@@ -1,7 +1,5 @@
 """Turns the checks that hosts suggest for their services into uniquely named `[[check]]` entries. Pure."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Sequence
 

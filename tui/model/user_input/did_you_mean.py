@@ -1,7 +1,5 @@
 """Suggests the nearest known word for one that matches nothing."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from difflib import get_close_matches
 from typing import Any

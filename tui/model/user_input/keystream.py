@@ -6,8 +6,6 @@ continue a sequence belong to it, even if Esc was already delivered as a key: so
 never acts as a command.
 """
 
-from __future__ import annotations
-
 import re
 from codecs import getincrementaldecoder
 from typing import Literal, NamedTuple

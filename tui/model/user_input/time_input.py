@@ -1,7 +1,5 @@
 """Parses a time as people type it: `12:03`, `5m` ago, `12-19 08:30`, `yesterday`."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 from datetime import UTC, date, datetime, timedelta
@@ -88,7 +86,7 @@ def _parse_clock_time_ms(text: str, now_ms: float, *, is_future: bool = False) -
             step = 1 if is_future else -1
             moment = moment + timedelta(days=step) if month is None else moment.replace(year=now.year + step)
         return moment.timestamp() * 1000
-    except (ValueError, OverflowError, OSError):
+    except ValueError, OverflowError, OSError:
         return None
 
 
@@ -112,5 +110,5 @@ def parse_utc_date(text: str, now_ms: float) -> date | None:
         return None
     try:
         return utc_date(at_ms)
-    except (ValueError, OverflowError):  # after the year 9999
+    except ValueError, OverflowError:  # after the year 9999
         return None

@@ -6,8 +6,6 @@ lacks. `prepare` is pure, so that an open dialog can repeat it whenever the flee
 A spec and a lock-out have no target hosts to forecast. `tui.ops.spec_preview` and the module `lock_out` prepare them.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from tui.ops.prepare.alerts import prepare_alert_operation, prepare_silence

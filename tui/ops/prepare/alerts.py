@@ -1,7 +1,5 @@
 """Prepares acknowledgements and silences. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from agent.alerts.silence.alert_silence import alert_locator

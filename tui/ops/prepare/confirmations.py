@@ -1,7 +1,5 @@
 """Prepares the lines and the question with which the command line confirms an operation. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from agent.protocol.api.admission import KeysResponse

@@ -1,12 +1,9 @@
 """Fetches the data for an operation's preview that the node list doesn't contain."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING
 
 from agent.protocol.api.jobs import (
     IMAGE_PLAN,
@@ -38,9 +35,7 @@ from tui.ops.prepare.operations import (
     ServiceOperation,
     ServiceTarget,
 )
-
-if TYPE_CHECKING:
-    from tui.client.client import Client
+lazy from tui.client.client import Client
 
 logger = logging.getLogger(__name__)
 

@@ -3,8 +3,6 @@
 Unlike rolling jobs, these operations are sent directly to each target.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Builds the operation for an update or rollback of images, and describes its effect on each host. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 import msgspec

@@ -1,7 +1,5 @@
 """Prepares pausing, resuming or cancelling jobs. Pure."""
 
-from __future__ import annotations
-
 from agent.protocol.ops.message import VERBS
 from agent.views.lists.jobs import JobRow
 from discovery.text import clean

@@ -1,7 +1,5 @@
 """Prepares a job: which hosts can take part, in which batches, and what happens on each. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from agent.protocol.ops.job_args import HOSTS_MAX

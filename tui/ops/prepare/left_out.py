@@ -1,7 +1,5 @@
 """Explains which hosts an operation's selection leaves out, such as offline hosts. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 

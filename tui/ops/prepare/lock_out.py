@@ -1,7 +1,5 @@
 """Prepares the preview and the confirmation of `--stolen`. Pure."""
 
-from __future__ import annotations
-
 from agent.text.formatting import date
 from tui.ops.after_theft import REMOVE_SSH_KEYS
 from tui.ops.revocation import key_label

@@ -1,7 +1,5 @@
 """The input and the result of preparing an operation."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal
@@ -176,8 +174,8 @@ class SilenceOperation(_MeshWide):
     verb = "silence"
 
 
-MeshOperation = JobControlOperation | AlertOperation | SilenceOperation
-Operation = (
+type MeshOperation = JobControlOperation | AlertOperation | SilenceOperation
+type Operation = (
     NodeOperation | JobOperation | CommandOperation | ServiceOperation | ProcessOperation | MeshOperation
 )
 

@@ -1,7 +1,5 @@
 """Reads Compose projects, and the order in which their containers start, from container labels."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from pathlib import PurePosixPath
 

@@ -1,7 +1,5 @@
 """Detects from an engine's list of containers that none has changed, so that an idle poll needn't inspect each one."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re
@@ -28,7 +26,7 @@ REREAD_S = 900.0
 _AGE = re.compile(r"(?:Up|Exited \(-?\d+\)) (?:About an?|(\d+)) (second|minute|hour|day|week|month|year)s?")
 _UNIT_S = {"second": 1, "minute": MINUTE_S}
 
-KnownRows = Mapping[Path, Mapping[str, Service]]
+type KnownRows = Mapping[Path, Mapping[str, Service]]
 """The rows of the last inspection, by engine socket and container id."""
 
 

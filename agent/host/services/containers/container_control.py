@@ -1,7 +1,5 @@
 """Starts, stops and restarts containers, and restarts the containers that share their namespaces."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence

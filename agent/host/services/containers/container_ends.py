@@ -1,7 +1,5 @@
 """Decides which exits of containers without a restart policy should alert. Most such containers are experiments."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path

@@ -3,8 +3,6 @@
 The exit status alone doesn't distinguish a crash from a stop: `docker stop` often results in a non-zero status.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Set

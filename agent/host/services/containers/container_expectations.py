@@ -1,7 +1,5 @@
 """Detects containers that should be running but aren't, and containers in a restart loop."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Sequence

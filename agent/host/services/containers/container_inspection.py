@@ -1,12 +1,11 @@
 """Inspects Docker and Podman containers, and gives typed access to the result."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import islice
 from typing import NamedTuple
+lazy from urllib.parse import quote
 
 from agent.host.services.containers.container_state import container_state, mapping, parse_time_ms
 from agent.host.services.containers.container_units import BootRules
@@ -182,8 +181,6 @@ def _monitored_details(details: Mapping[str, object]) -> dict[str, object]:
 
 async def inspect_container(engine: DockerApi, name: str) -> Container | None:
     """Inspects a container by name or id; None if the engine has no such container."""
-    from urllib.parse import quote
-
     try:
         details = await engine.get(f"/containers/{quote(name, safe='')}/json")
     except Refused as error:

@@ -1,7 +1,5 @@
 """Reads and follows the log of a container."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, deque
 from collections.abc import AsyncIterator, Awaitable, Callable

@@ -1,7 +1,5 @@
 """Starts, stops and observes adopted containers: existing Docker or Podman containers that the spec manages."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

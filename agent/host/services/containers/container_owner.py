@@ -4,8 +4,6 @@ After a direct `docker stop` or `docker restart`, the unit would consider its se
 the container.
 """
 
-from __future__ import annotations
-
 import itertools
 import logging
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Converts inspected containers to service rows. Does no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Lists the Docker and Podman containers of this host, and finds them by name."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time
@@ -9,7 +7,7 @@ from collections.abc import AsyncIterator, Callable, Collection, Set
 from functools import partial
 from math import inf
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -53,11 +51,9 @@ from agent.protocol.lists.listing import Report, UnreadSource
 from agent.protocol.reading import NEVER, READ_TIMEOUT_S, Reading
 from agent.system.files.path_calls import find_program
 from discovery.errors import Refused, Unreachable
-
-if TYPE_CHECKING:
-    from agent.host.services.containers.container_changes import ContainerChanges
-    from agent.host.services.containers.container_expectations import ExpectedContainers
-    from agent.host.services.containers.swarm import Swarm
+lazy from agent.host.services.containers.container_changes import ContainerChanges
+lazy from agent.host.services.containers.container_expectations import ExpectedContainers
+lazy from agent.host.services.containers.swarm import Swarm
 
 logger = logging.getLogger(__name__)
 
@@ -346,7 +342,7 @@ class Containers:
             try:
                 async with asyncio.timeout(LIST_TIMEOUT_S):
                     await engine.get("/containers/json", limit="1")
-            except (Refused, Unreachable, TimeoutError):
+            except Refused, Unreachable, TimeoutError:
                 logger.debug("%s didn't respond to a ping", engine.name)
                 return True
         return False
@@ -389,8 +385,6 @@ class Containers:
         return is_stale or is_swarm_manager or self._has_grace_ended() or self._has_unreported_change()
 
     async def _may_have_changed(self, watched: Collection[Path]) -> bool:
-        from agent.host.services.containers.container_changes import ContainerChanges  # lazy: needs an engine
-
         self._changes = self._changes or ContainerChanges()
         rows = {
             socket: {each.id: each.row for each in reading.value} for socket, reading in self._engines.items()
@@ -435,15 +429,11 @@ class Containers:
         return containers + [_CachedContainer("", "", row, ()) for row in slots]
 
     def _swarm_of(self, engine: DockerApi) -> Swarm:
-        from agent.host.services.containers.swarm import Swarm  # lazy: many hosts have no Docker
-
         if engine.socket not in self._swarms:
             self._swarms[engine.socket] = Swarm(self.exit_causes)
         return self._swarms[engine.socket]
 
     def _expected_of(self, engine: DockerApi) -> ExpectedContainers:
-        # Imported late, because many hosts have no engine.
-        from agent.host.services.containers.container_expectations import ExpectedContainers
 
         if engine.socket not in self._expected:
             self._expected[engine.socket] = ExpectedContainers(f"engine {engine.socket}", self._expectations)

@@ -1,7 +1,5 @@
 """Pure functions that derive a container's state, health and exit reason from its engine's inspection and events."""
 
-from __future__ import annotations
-
 import re
 import signal
 from collections.abc import Iterable, Mapping
@@ -15,6 +13,7 @@ from agent.protocol.lists.daemons import PAUSED_REASON
 from agent.system.clocks.host_time import host_time_ms
 from agent.text.masking import Source, mask, mask_last_line
 from discovery.text import clean
+lazy from agent.text.safe_text import elide
 
 CLEAN_EXIT_STATUSES = frozenset({0, 143})
 """Exit statuses that are not failures: success, and termination by SIGTERM."""
@@ -135,8 +134,6 @@ def failing_since_ms(state: Mapping[str, object]) -> int | None:
 
 def error_cause(error: str) -> str:
     """Returns an engine's error message masked and shortened, without the prefixes that the runtime layers add."""
-    from agent.text.safe_text import elide  # lazy: an agent needs it only after a failure
-
     line = mask(Source.CONTAINER_STATE, " ".join(error.split()))
     return elide(re.sub(_ERROR_WRAPPING, "", line), REASON_CHARS)
 

@@ -1,7 +1,5 @@
 """Queries systemd about container engines: whether they run, and which containers start at boot or after a stop."""
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Collection
@@ -231,7 +229,7 @@ async def _read_unit(engine: DockerApi, unit: str, *properties: str) -> list[Any
     try:
         async with open_systemd(bus) as manager:
             return await manager.get_all(await manager.load_unit(unit), *properties)
-    except (Refused, Unreachable):
+    except Refused, Unreachable:
         return None
 
 

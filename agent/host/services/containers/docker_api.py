@@ -1,7 +1,5 @@
 """Client for the Docker API over its Unix socket, for Docker and Podman: HTTP/1.1 with one request per connection."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json
@@ -9,7 +7,7 @@ import os
 import re
 from collections.abc import AsyncIterator, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from urllib.parse import quote, urlencode
 
 from agent.host.log_query import ALL_LINES
@@ -17,9 +15,7 @@ from agent.host.services.containers.container_state import error_cause
 from agent.host.services.containers.engine_sockets import access_denied_message, status_hint
 from agent.text.host_json import host_json
 from discovery.errors import Refused, Unreachable
-
-if TYPE_CHECKING:
-    from agent.system.network.http_client import HttpExchange
+lazy from agent.system.network.http_client import HttpExchange, InvalidRequest, NotHttp, Truncated
 
 CONNECT_TIMEOUT_S = 5.0
 """Timeout for connecting to an engine's socket. The first connection has to wait for Podman's service to start."""
@@ -227,8 +223,6 @@ class DockerApi:
         self, method: str, target: str, extra_headers: Mapping[str, str] = {}, payload: bytes = b""
     ) -> AsyncIterator[tuple[int, HttpExchange]]:
         """Sends a request over a new connection, and yields (HTTP status, exchange) before the response body is read."""
-        # Late: many hosts have no container engine, and h11 is slow to import.
-        from agent.system.network.http_client import HttpExchange, InvalidRequest, NotHttp, Truncated
 
         exchange = HttpExchange(lambda: reader.read(READ_BYTES), HEAD_MAX_BYTES)
         headers = {**_HEADERS, "Content-Length": str(len(payload)), **extra_headers}

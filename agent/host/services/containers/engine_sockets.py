@@ -1,7 +1,5 @@
 """Finds the API sockets of Docker and Podman on this host, and explains why a socket can't be used."""
 
-from __future__ import annotations
-
 import grp
 import logging
 import os
@@ -146,7 +144,7 @@ def access_denied_message(socket: Path) -> str:
         status = socket.stat()
         group = os_text(grp.getgrgid(status.st_gid).gr_name)
         group_grants_access = status.st_gid != 0 and status.st_mode & 0o060 == 0o060
-    except (OSError, KeyError):
+    except OSError, KeyError:
         group_grants_access = False
     proxy = f"set DOCKER_HOST to a read-only proxy ({GRANTS_PAGE})"
     if is_container_agent():

@@ -4,8 +4,6 @@ A *slot* is one replica of a service, and a *task* is one attempt to run a slot.
 nodes. A worker node reads only the tasks whose containers are on its own host.
 """
 
-from __future__ import annotations
-
 import logging
 import signal
 import time

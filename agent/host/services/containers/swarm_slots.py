@@ -3,8 +3,6 @@
 Swarm never restarts a container. It creates a new task in the same slot, so each task is one run of the replica.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from typing import Literal, NamedTuple
@@ -29,7 +27,7 @@ SHORT_TASK_MS = SHORT_RUN_MS + RESTART_DELAY_MS
 _KILLED = re.compile(r"^killed|non-zero exit \(1[345]\d\)")
 """Matches the reason of a task that a signal ended, in the words of the agent and of a Swarm manager."""
 
-TaskState = Literal["waiting", "unplaced", "starting", "running", "crashed", "completed", "stopped"]
+type TaskState = Literal["waiting", "unplaced", "starting", "running", "crashed", "completed", "stopped"]
 _SHOWN_STATES: Mapping[TaskState, State] = {
     "waiting": "starting",
     "starting": "starting",

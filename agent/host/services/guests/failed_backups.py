@@ -1,7 +1,5 @@
 """Remembers which backup tasks of a hypervisor have failed, and builds their service rows. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 
 from agent.host.services.expectations import Expectations, TrackedService

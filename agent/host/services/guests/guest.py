@@ -1,16 +1,14 @@
 """Data model of a guest, and the interface that each hypervisor's backend implements."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from typing import Literal, Protocol, runtime_checkable
 
 import msgspec
 
-GuestType = Literal["vm", "container"]
-GuestState = Literal["running", "paused", "stopped", "failed"]
+type GuestType = Literal["vm", "container"]
+type GuestState = Literal["running", "paused", "stopped", "failed"]
 """`failed` is for an error state of the hypervisor, such as a pause after an I/O error. A crashed guest is `stopped`."""
-StopCause = Literal["requested", "crashed", "unclear"]
+type StopCause = Literal["requested", "crashed", "unclear"]
 """
 - `requested`: stopped, hibernated or migrated through the hypervisor.
 - `crashed`: crashed, was killed, or failed to start.

@@ -1,7 +1,5 @@
 """Starts, stops and restarts guests with their hypervisor's own commands, which respect its locks."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -1,7 +1,5 @@
 """Decides which guests of a hypervisor have failed, and builds their service rows. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 import msgspec

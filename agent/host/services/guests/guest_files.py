@@ -1,16 +1,12 @@
 """Blocking reads of files and of /proc that the hypervisors' backends share."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable
 from pathlib import Path
-from typing import Generic, TypeVar
 
 from agent.host.services.process_table import read_text
 
-T = TypeVar("T")
 FILE_MAX_BYTES = 1 << 20
 _TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
 _COMMAND_SOCKET = re.compile(rb" @(/[^\n]+)/command@*\n")
@@ -20,7 +16,7 @@ def file_version(path: str | Path) -> tuple[int, int, int] | None:
     """Returns a value that changes when a file or folder is changed or replaced; None if the path doesn't exist."""
     try:
         status = os.stat(path)  # noqa: PTH116
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
     return status.st_ino, status.st_ctime_ns, status.st_size
 
@@ -29,7 +25,7 @@ def list_folder(path: str) -> list[str]:
     """Returns the names in a folder; none if it doesn't exist. Raises OSError if the folder is unreadable."""
     try:
         return os.listdir(path)  # noqa: PTH208
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return []
 
 
@@ -40,7 +36,7 @@ def read_tail(path: str | Path, max_bytes: int = FILE_MAX_BYTES) -> str:
         return file.read(max_bytes).decode("utf-8-sig", "backslashreplace")
 
 
-class ParsedFiles(Generic[T]):
+class ParsedFiles[T]:
     """Caches the parsed content of the last `max_bytes` of each file until the file changes."""
 
     def __init__(self, parse: Callable[[str], T], max_bytes: int = FILE_MAX_BYTES) -> None:
@@ -75,7 +71,7 @@ def process_started_s(pid: int) -> float | None:
     """Returns the start of a process on CLOCK_BOOTTIME; None if the process has exited, even if it isn't reaped yet."""
     try:
         fields = read_text(f"/proc/{pid}/stat").rpartition(")")[2].split(None, 20)
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return None
     if not fields or fields[0] in ("Z", "X"):
         return None

@@ -1,7 +1,5 @@
 """Lists the guests of all hypervisors of this host, and finds them by name or id."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re
@@ -9,7 +7,6 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable
 from functools import cached_property, partial
-from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -22,11 +19,9 @@ from agent.system.files.path_calls import call_on_path
 from agent.system.processes.machine import machine
 from discovery.error_log import log_and_ignore
 from discovery.errors import Refused
-
-if TYPE_CHECKING:
-    from agent.host.services.guests.guest import Guest
-    from agent.host.services.guests.guest_control import GuestControl
-    from agent.host.services.guests.hypervisor_watch import HypervisorWatch
+lazy from agent.host.services.guests.guest import Guest
+lazy from agent.host.services.guests.guest_control import GuestControl
+lazy from agent.host.services.guests.hypervisor_watch import HypervisorWatch
 
 logger = logging.getLogger(__name__)
 
@@ -95,8 +90,6 @@ class Guests:
             previous = self._watches
             self._watches = {}
             for kind in installed:
-                from agent.host.services.guests.hypervisor_watch import HypervisorWatch
-
                 watch = previous.pop(kind.engine, None)
                 self._watches[kind.engine] = watch or HypervisorWatch(kind, root, self._expectations)
             for engine, removed in previous.items():
@@ -140,8 +133,6 @@ class Guests:
 
     @cached_property
     def _control(self) -> GuestControl:
-        from agent.host.services.guests.guest_control import GuestControl
-
         return GuestControl()
 
     async def control(self, verb: str, guest_id: str) -> Outcome:

@@ -1,7 +1,5 @@
 """Polls one hypervisor, and keeps its last guests while it can't be read."""
 
-from __future__ import annotations
-
 import importlib
 import logging
 import time

@@ -1,7 +1,5 @@
 """Table of the supported hypervisors, and detection of the installed ones."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 
@@ -38,7 +36,7 @@ def _exists(folder: Path) -> bool:
     """Returns True if a folder exists. Lists its parent, because Proxmox's folder is a FUSE mount that can hang or fail."""
     try:
         return folder.name in os.listdir(folder.parent)  # noqa: PTH208
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return False
     except PermissionError:  # Fedora's /etc/libvirt is private
         return True

@@ -1,7 +1,5 @@
 """Reads the guests of libvirt's system instance from its files, which also works while its daemon is stopped."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections import deque

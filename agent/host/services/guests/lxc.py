@@ -1,7 +1,5 @@
 """Reads root's LXC containers from their configuration files and the kernel."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -1,7 +1,5 @@
 """Reads LXC's configuration files, and decides which containers start at boot, as `lxc-autostart` does."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import shlex

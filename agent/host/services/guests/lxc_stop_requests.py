@@ -9,8 +9,6 @@ inotify merges equal events that follow each other, so it can show too few paral
 configuration was opened has ended, nothing points to another program, and the commands explain all those stops.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

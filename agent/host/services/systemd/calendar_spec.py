@@ -1,7 +1,5 @@
 """Counts how often a timer's `OnCalendar=` was due. Reads the normalised form that systemd reports; see systemd.time(7)."""
 
-from __future__ import annotations
-
 import calendar
 import re
 from datetime import datetime

@@ -4,11 +4,9 @@ See https://systemd.io/JOURNAL_EXPORT_FORMATS/. A field is a line `NAME=text`. I
 printable, it is the line `NAME`, the length in 8 bytes, the value and a line break. An empty line ends an entry.
 """
 
-from __future__ import annotations
-
 import re
 
-Fields = dict[str, str]
+type Fields = dict[str, str]
 """A journal entry: the value of each field by its name."""
 
 ENTRY_MAX_BYTES = 1 << 20

@@ -1,7 +1,5 @@
 """Searches the journal of a host for a text, in the lines of all its services at once."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import re
@@ -18,7 +16,7 @@ UNIT_FIELDS = ("UNIT", "USER_UNIT", "_SYSTEMD_USER_UNIT", "_SYSTEMD_UNIT")
 """Journal fields that name an entry's service. systemd sets the first two in its own messages about a service."""
 
 
-async def search_journal(text: str, since_ms: int | None) -> AsyncGenerator[tuple[str, JournalLine], None]:
+async def search_journal(text: str, since_ms: int | None) -> AsyncGenerator[tuple[str, JournalLine]]:
     """Yields (unit, line) for each journal line of a service that contains `text`, newest first.
 
     An all-lowercase `text` matches case-insensitively. Containers are skipped, because they have their own logs.

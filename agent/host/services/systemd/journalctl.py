@@ -1,7 +1,5 @@
 """Reads a systemd unit's journal through journalctl, and finds the line that explains a unit's failure."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -14,7 +12,6 @@ from functools import partial
 from itertools import chain, takewhile
 from math import inf
 from pathlib import Path
-from typing import Generic, TypeVar
 
 import msgspec
 
@@ -32,10 +29,12 @@ from discovery.bounded_dict import BoundedDict
 from discovery.error_log import log_and_ignore
 from discovery.errors import Refused
 from discovery.text import clean
+lazy from agent.host.services.systemd.journal_export import ExportParser
+lazy from agent.host.services.systemd.unit_logs import errors_in_files
+lazy from agent.text.safe_text import elide
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 READ_BYTES = 1 << 18
 JOURNAL_FOLDERS = (Path("/var/log/journal"), Path("/run/log/journal"))
@@ -81,7 +80,7 @@ async def read_journal(
     namespace: str = "",
     uid: int | None = None,
     instances: Sequence[str] = (),
-) -> AsyncGenerator[list[JournalLine], None]:
+) -> AsyncGenerator[list[JournalLine]]:
     """Yields batches of the lines of a unit's journal that match `query`, oldest first. Reads no more than necessary.
 
     `own` selects a `systemctl --user` unit. `namespace` is the unit's `LogNamespace=`, read along with the default journal.
@@ -113,7 +112,7 @@ async def read_journal(
                 yield lines
 
 
-async def read_host_journal(query: LogQuery) -> AsyncGenerator[SentLine, None]:
+async def read_host_journal(query: LogQuery) -> AsyncGenerator[SentLine]:
     """Yields the matching lines of the whole journal, each prefixed with the program that logged it."""
     async with contextlib.aclosing(read_journal(JOURNAL, query, own=False)) as batches:
         async for lines in batches:
@@ -126,8 +125,8 @@ async def read_host_journal(query: LogQuery) -> AsyncGenerator[SentLine, None]:
 
 
 async def _matching_lines(
-    batches: AsyncGenerator[list[list[JournalLine]], None], query: LogQuery, backwards: bool
-) -> AsyncGenerator[list[JournalLine], None]:
+    batches: AsyncGenerator[list[list[JournalLine]]], query: LogQuery, backwards: bool
+) -> AsyncGenerator[list[JournalLine]]:
     """Yields the lines that match `query` for each batch of messages, in reading order, up to the query's limit."""
     remaining = sys.maxsize if query.limit is None or query.follow else query.limit
     # When reading newest first, the first line older than `since_ms` ends the search.
@@ -195,7 +194,7 @@ def _lines_in_range(lines: list[JournalLine], query: LogQuery) -> list[JournalLi
     return lines[index_of(query.from_line) : index_of(query.to_line)]
 
 
-async def _read_messages(name: str, options: list[str]) -> AsyncGenerator[list[list[JournalLine]], None]:
+async def _read_messages(name: str, options: list[str]) -> AsyncGenerator[list[list[JournalLine]]]:
     """Yields batches of the messages that journalctl prints, each message as a list of its lines."""
     has_lines = False
     position: Position = 0
@@ -226,16 +225,12 @@ async def _read_messages(name: str, options: list[str]) -> AsyncGenerator[list[l
 
 async def read_entries(
     fields: Iterable[str], options: Iterable[str]
-) -> AsyncGenerator[list[dict[str, str] | None], None]:
+) -> AsyncGenerator[list[dict[str, str] | None]]:
     """Runs journalctl, and yields the entries that arrive together as one list.
 
     An entry has its cursor, its times, MESSAGE and `fields`, or is None if it is too long.
     Raises OSError if journalctl can't be run, and Refused if it prints only an error.
     """
-    from agent.host.services.systemd.journal_export import (
-        ExportParser,  # late: not every agent reads a journal
-    )
-
     argv = ["journalctl", "--output=export", "--no-pager", "--quiet", *options]
     argv.append(f"--output-fields=MESSAGE,{','.join(fields)}")
     parser = ExportParser()
@@ -313,8 +308,6 @@ _SYSTEMD_START_ERROR = re.compile(r"Failed to load environment files: .*")
 
 def failure_line(lines: list[JournalLine]) -> str:
     """Returns the journal line that best explains why a unit's last run failed; empty if there is none."""
-    from agent.text.safe_text import elide  # imported here because an agent needs it only after a failure
-
     cause = cause_line((line.at_ms, line.line) for line in _last_run_output(lines))
     return elide(cause, MESSAGE_MAX_CELLS)
 
@@ -331,8 +324,6 @@ async def with_file_errors(
     failed_ms = lines[ends[-1]].at_ms if ends else None
     if failed_ms is None:
         return lines
-    # Imported late, because an idle agent reads no log files.
-    from agent.host.services.systemd.unit_logs import errors_in_files
 
     run = lines[: ends[-1]]
     started_ms = next((line.at_ms for line in reversed(run) if _is_start(line)), None) or 0
@@ -397,7 +388,7 @@ def with_message(reason: str | None, message: str) -> str:
     return ": ".join(filter(None, (reason, message)))
 
 
-class Lookups(Generic[T]):
+class Lookups[T]:
     """Reads the journal of units in the background, and keeps the latest result for each unit.
 
     Each lookup starts a process. If hundreds of units fail at once, lookups are queued and callers stop waiting.

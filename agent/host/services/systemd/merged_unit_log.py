@@ -1,7 +1,5 @@
 """Reads the log of a systemd unit: its journal, and the files that it writes under /var/log."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections.abc import AsyncGenerator
@@ -27,7 +25,7 @@ from discovery.text import os_text
 logger = logging.getLogger(__name__)
 
 
-async def read_unit_log(name: str, query: LogQuery, bus: Bus | None = None) -> AsyncGenerator[SentLine, None]:
+async def read_unit_log(name: str, query: LogQuery, bus: Bus | None = None) -> AsyncGenerator[SentLine]:
     """Yields the lines of a unit's journal and files that match `query`. `bus` is given for another user's unit."""
     namespace = ""
     output = ""
@@ -47,7 +45,7 @@ async def read_unit_log(name: str, query: LogQuery, bus: Bus | None = None) -> A
                 )
                 instances = await instances_of(manager, name)
 
-    async def journal(selection: LogQuery) -> AsyncGenerator[Entry, None]:
+    async def journal(selection: LogQuery) -> AsyncGenerator[Entry]:
         own = bus is not None and bus.own
         uid = bus.uid if bus is not None else None
         batches = read_journal(name, selection, own=own, namespace=namespace, uid=uid, instances=instances)

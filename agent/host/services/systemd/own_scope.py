@@ -3,8 +3,6 @@
 Inside the unit, systemd may kill a program along with the agent, and counts its memory and page cache as the agent's.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 

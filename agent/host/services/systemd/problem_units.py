@@ -1,7 +1,5 @@
 """Lists the failed and recently crashed units of one systemd instance: all names at once, and the details in time."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

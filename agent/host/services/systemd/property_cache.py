@@ -3,8 +3,6 @@
 Entries don't expire. Instead, each list checks whether any unit file has changed, and whether each unit has changed state.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

@@ -1,12 +1,11 @@
 """Finds out if a unit's last reload has failed, in which case the unit probably can't start again."""
 
-from __future__ import annotations
-
 import asyncio
 
 from agent.host.services.systemd.systemd_dbus import UNIT, SystemdConnection
 from agent.system.runtime.event_log import wall_ms
 from discovery.bounded_dict import BoundedDict
+lazy from agent.host.services.systemd.unit_logs import errors_in_files
 
 NGINX_NAMES = ("nginx", "openresty")
 REJECTS_WITHIN_MS = 2000
@@ -33,8 +32,6 @@ async def _nginx_rejection(manager: SystemdConnection, name: str, path: str) -> 
         return ""
     if (name, changed_us) in _rejections:
         return _rejections[name, changed_us]
-    # late: an idle agent reads no log files
-    from agent.host.services.systemd.unit_logs import errors_in_files
 
     reloaded_ms = await manager.get(path, UNIT, "StateChangeTimestamp") // 1000
     until_ms = reloaded_ms + REJECTS_WITHIN_MS

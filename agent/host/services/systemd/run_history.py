@@ -2,8 +2,6 @@
 
 systemd forgets a failure at a boot, at `reset-failed`, and when the next run starts."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 

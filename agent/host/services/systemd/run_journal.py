@@ -1,7 +1,5 @@
 """Reads the results of timer jobs from systemd's journal, including runs between two polls or before a reboot."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

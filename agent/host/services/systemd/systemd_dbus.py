@@ -4,8 +4,6 @@ The D-Bus library is loaded on the first request on a host with a bus. Each requ
 stays open.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -13,15 +11,20 @@ import os
 import re
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from functools import cache
+from itertools import batched
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 from urllib.parse import quote, unquote
+
+lazy from dbus_fast import Message, MessageType
+lazy from dbus_fast.aio import MessageBus
 
 from agent.spec.unit_names import SUFFIX
 from agent.system.files.path_calls import call_on_path
 from agent.system.processes.machine import machine
 from discovery.error_log import log_and_ignore
 from discovery.errors import Refused, Unreachable
+lazy from agent.host.services.systemd.user_connection import connect_to_user
 
 logger = logging.getLogger(__name__)
 
@@ -56,7 +59,7 @@ REFUSAL_CODES = {
     f"{DBUS}.Error.AuthFailed": "not_permitted",
 }
 """The code of `Refused` for each D-Bus error. Other errors have the code `failed`."""
-SignalHandler = Callable[[str, str, str, list[Any]], None]
+type SignalHandler = Callable[[str, str, str, list[Any]], None]
 """Called for each signal with its path, interface, member and body."""
 
 
@@ -180,8 +183,6 @@ class SystemdConnection:
     async def _send(
         self, destination: str, path: str, interface: str, member: str, signature: str = "", *body: Any
     ) -> list[Any]:
-        from dbus_fast import Message, MessageType
-
         message = Message(
             destination=destination,
             path=path,
@@ -234,9 +235,8 @@ class SystemdConnection:
         """
         patterns = patterns_except((name.removesuffix(suffix) for name in without), suffix)
         files: dict[Path, str] = {}
-        for start in range(0, len(patterns), PATTERNS_PER_CALL):
-            some = patterns[start : start + PATTERNS_PER_CALL]
-            (listed,) = await self.call(ROOT, MANAGER, "ListUnitFilesByPatterns", "asas", [], some)
+        for batch in batched(patterns, PATTERNS_PER_CALL):
+            (listed,) = await self.call(ROOT, MANAGER, "ListUnitFilesByPatterns", "asas", [], list(batch))
             files |= {Path(path): state for path, state in listed}
         return files
 
@@ -303,8 +303,6 @@ class SystemdConnection:
 
     def handle_message(self, message: Any) -> None:
         """Passes a signal to all signal handlers."""
-        from dbus_fast import MessageType
-
         if message.message_type == MessageType.SIGNAL:
             for handler in tuple(self.signal_handlers):
                 handler(message.path or "", message.interface or "", message.member or "", message.body)
@@ -328,8 +326,6 @@ async def connect(bus: Bus, timeout_s: float | None = None) -> SystemdConnection
         message_bus = _load_message_bus() if is_loaded else await asyncio.to_thread(_load_message_bus)
         async with asyncio.timeout(timeout_s or CONNECT_TIMEOUT_S):
             if bus.uid is not None and bus.path is not None:
-                from agent.host.services.systemd.user_connection import connect_to_user
-
                 return SystemdConnection(bus, await connect_to_user(bus.path, bus.uid))
             connection = await message_bus(bus_address=bus.address).connect()
     except ImportError as error:
@@ -346,8 +342,6 @@ async def connect(bus: Bus, timeout_s: float | None = None) -> SystemdConnection
 
 @cache
 def _load_message_bus() -> Any:
-    from dbus_fast.aio import MessageBus
-
     return MessageBus
 
 

@@ -1,14 +1,11 @@
 """Lists the systemd services of this host, and keeps the last result for times when systemd doesn't respond."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from functools import partial
-from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -41,11 +38,12 @@ from agent.system.files.path_calls import call_on_path
 from agent.system.processes.machine import machine
 from discovery.error_log import log_and_ignore
 from discovery.errors import Refused
-
-if TYPE_CHECKING:
-    from agent.host.services.systemd.problem_units import ProblemUnits
-    from agent.host.services.systemd.timer_runs import TimerRuns
-    from agent.host.services.systemd.unit_watch import UnitWatch
+lazy from agent.host.services.systemd.merged_unit_log import read_unit_log
+lazy from agent.host.services.systemd.problem_units import ProblemUnits
+lazy from agent.host.services.systemd.property_cache import cached_properties
+lazy from agent.host.services.systemd.timer_runs import TimerRuns
+lazy from agent.host.services.systemd.unit_sweep import REVISITS_MAX
+lazy from agent.host.services.systemd.unit_watch import UnitWatch
 
 logger = logging.getLogger(__name__)
 
@@ -56,7 +54,7 @@ STATES_MAX_AGE_S = 300.0
 NO_SYSTEMD = "systemd doesn't answer, so its units are not shown"
 ACTIVE_STATES = frozenset({"running", "restarting", "starting", "stopping", "failed"})
 
-ListUnits = Callable[[SystemdConnection], Awaitable[list[Service]]]
+type ListUnits = Callable[[SystemdConnection], Awaitable[list[Service]]]
 
 
 class SystemdServices:
@@ -106,8 +104,6 @@ class SystemdServices:
         return await self._read("named", partial(self._list_named, names=names))
 
     async def _list_named(self, manager: SystemdConnection, names: Iterable[str]) -> list[Service]:
-        from agent.host.services.systemd.unit_sweep import REVISITS_MAX  # only for hosts with systemd
-
         adopted = self._adopted_names()
 
         async def describe(name: str) -> Service | None:
@@ -136,8 +132,6 @@ class SystemdServices:
         return [row for row in rows if row.name in wanted]
 
     def _problems_of(self, manager: SystemdConnection) -> ProblemUnits:
-        from agent.host.services.systemd.problem_units import ProblemUnits  # only for hosts with systemd
-
         if manager.bus.own not in self._problems:
             self._problems[manager.bus.own] = ProblemUnits(self._describer)
         return self._problems[manager.bus.own]
@@ -154,8 +148,6 @@ class SystemdServices:
 
         Pass `has_all_failures` if `rows` includes every failed unit. Only then are the records updated first.
         """
-        from agent.host.services.systemd.timer_runs import TimerRuns  # a host without systemd doesn't need it
-
         own = manager.bus.own
         if own not in self._timer_runs:
             self._timer_runs[own] = TimerRuns(self._source(own=own), self._run_history)
@@ -164,8 +156,6 @@ class SystemdServices:
         return self._timer_runs[own].apply(rows, self._adopted_names())
 
     def _watch_of(self, manager: SystemdConnection) -> UnitWatch:
-        from agent.host.services.systemd.unit_watch import UnitWatch  # a host without systemd doesn't need it
-
         own = manager.bus.own
         if own not in self._watches:
             crashes = self._problems_of(manager).crashes
@@ -293,8 +283,6 @@ class SystemdServices:
 
         units = filter(needs_details, loaded.values())
         if every:
-            from agent.host.services.systemd.property_cache import cached_properties  # not for an idle agent
-
             async with cached_properties(manager) as cached:
                 rows += await asyncio.gather(*(describe(cached, unit) for unit in units))
                 rows = await with_installed_services(cached, rows, loaded)
@@ -317,9 +305,7 @@ class SystemdServices:
             self._expectations.record_stop(source, name, monotonic_us())
         return outcome
 
-    def read_log(self, name: str, query: LogQuery) -> AsyncGenerator[SentLine, None]:
-        from agent.host.services.systemd.merged_unit_log import read_unit_log  # not for an idle agent
-
+    def read_log(self, name: str, query: LogQuery) -> AsyncGenerator[SentLine]:
         return read_unit_log(name, query)
 
 

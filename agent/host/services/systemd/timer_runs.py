@@ -1,7 +1,5 @@
 """Records the runs of one systemd instance's timer jobs, and shows their remembered failures in the service rows."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

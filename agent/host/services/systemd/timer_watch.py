@@ -1,7 +1,5 @@
 """Detects timers that no longer start their job, because the timer is stopped or its last run hangs."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -18,6 +16,7 @@ from agent.system.runtime.event_log import wall_ms
 from discovery.error_log import log_and_ignore
 from discovery.errors import Refused
 from discovery.time_units import DAY_MS, MINUTE_MS
+lazy from agent.host.services.systemd.calendar_spec import count_elapses
 
 logger = logging.getLogger(__name__)
 
@@ -151,8 +150,6 @@ async def _hang_reason(manager: SystemdConnection, timer: UnitRow, run: _Run, no
 
 def _count_due_runs(schedules: list[str], intervals_ms: list[int], run_ms: int, delay_ms: int) -> int:
     """Returns how often a timer was due during a run. systemd reports no due time until the run ends."""
-    from agent.host.services.systemd.calendar_spec import count_elapses  # only for an idle job
-
     blocked_ms = run_ms - delay_ms
     count = sum(blocked_ms // interval_ms for interval_ms in intervals_ms if 0 < interval_ms <= blocked_ms)
     began_s = (wall_ms() - run_ms + EARLY_MS) // 1000

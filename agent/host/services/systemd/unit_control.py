@@ -1,7 +1,5 @@
 """Finds systemd units by name, and applies an operator's commands to them."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -4,8 +4,6 @@ systemd restarts a service after 0.1 s by default, and forgets the exit status t
 is therefore nearly always `running`, and only its journal has the crash.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

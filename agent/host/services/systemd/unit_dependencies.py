@@ -4,8 +4,6 @@ In the journal, such a stop looks the same as a manual `systemctl stop`. This mo
 state of the service's dependencies.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Reads details of a systemd unit: whether it starts at boot, its unmet conditions, triggers and timers."""
 
-from __future__ import annotations
-
 import glob
 import itertools
 import logging

@@ -25,7 +25,7 @@ from discovery.errors import Refused
 
 logger = logging.getLogger(__name__)
 
-Cause = Literal["requested", "itself", "unknown"]
+type Cause = Literal["requested", "itself", "unknown"]
 
 JOURNAL_ENTRIES = 50
 SETTLED_US = 5_000_000

@@ -1,14 +1,12 @@
 """Distinguishes long-running systemd services from services that exit by design."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 from agent.host.services.systemd.systemd_dbus import SystemdConnection
 from agent.host.services.systemd.unit_details import active_triggers, read_job, starts_with_host
 from agent.protocol.noisy_units import matches_any
 
-Lifetime = Literal["long_running", "ad_hoc", "may_exit", "temporary"]
+type Lifetime = Literal["long_running", "ad_hoc", "may_exit", "temporary"]
 """How long a service is designed to run.
 
 - `long_running`: until it is stopped.

@@ -1,7 +1,5 @@
 """Finds the files that a systemd service writes under /var/log, and the errors of a failed run in them."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -3,8 +3,6 @@
 A D-Bus connection stays open as long as any such unit is watched.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

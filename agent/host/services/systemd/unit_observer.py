@@ -1,7 +1,5 @@
 """Determines why a systemd service that used to run is down, so that `Expectations` can decide whether to alert."""
 
-from __future__ import annotations
-
 import itertools
 import logging
 from dataclasses import dataclass

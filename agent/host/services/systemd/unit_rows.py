@@ -1,7 +1,5 @@
 """Builds service rows from the D-Bus properties of systemd units."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -1,7 +1,5 @@
 """Finds the files and packages on which a systemd unit depends, to tell which changes may have broken the unit."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

@@ -1,13 +1,8 @@
 """Limits the work of one poll, so that hundreds of failed units delay no alert. Does no I/O."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Container, Iterable, Iterator
 from itertools import islice
-from typing import Generic, TypeVar
-
-Key = TypeVar("Key")
 
 BUDGET_S = 3.0
 """Time after which a poll leaves the remaining units to the next poll."""
@@ -15,7 +10,7 @@ REVISITS_MAX = 20
 """Number of known units that a poll reads again. Reading one takes about 30 D-Bus calls."""
 
 
-class Sweep(Generic[Key]):
+class Sweep[Key]:
     """Spreads the reading of many units over several polls. With few units, each poll reads all of them."""
 
     def __init__(self) -> None:

@@ -1,7 +1,5 @@
 """Reads the files of a unit as `systemctl cat` prints them, without the values of variables and credentials."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Detects problems that systemd doesn't report as failures: unexpected exits, restart loops and hung timer jobs."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Collection, Iterable, Mapping
@@ -32,6 +30,7 @@ from agent.protocol.noisy_units import matches_any
 from agent.system.processes.process_id import boot_id
 from discovery.error_log import log_and_ignore
 from discovery.errors import Refused
+lazy from agent.host.services.systemd.unit_observer import UnitObserver
 
 logger = logging.getLogger(__name__)
 
@@ -178,7 +177,6 @@ class UnitWatch:
         if not names:
             self._sweep = Sweep()
             return {}
-        from agent.host.services.systemd.unit_observer import UnitObserver  # an idle agent doesn't need it
 
         observer = UnitObserver(manager, self._describer, boot)
         observations = dict.fromkeys(names, Observation("unknown"))

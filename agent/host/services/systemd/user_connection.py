@@ -5,8 +5,6 @@ dbus-fast can only connect to a bus, so this module uses just its codec. The use
 bounded. The codec isn't public API: if a release changes it, the units of other users show up as not watched.
 """
 
-from __future__ import annotations
-
 import asyncio
 import io
 import os

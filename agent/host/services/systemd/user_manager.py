@@ -1,7 +1,5 @@
 """Reads the systemd instance of one lingering user, for a root agent."""
 
-from __future__ import annotations
-
 import logging
 import shlex
 from collections.abc import AsyncGenerator
@@ -17,6 +15,7 @@ from agent.protocol.reading import Reading
 from agent.spec.unit_names import possible_names
 from agent.system.processes.process_id import boot_id
 from discovery.errors import Refused, Unreachable
+lazy from agent.host.services.systemd.merged_unit_log import read_unit_log
 
 logger = logging.getLogger(__name__)
 
@@ -103,7 +102,5 @@ class UserManager(SystemdServices):
             "if the unit is no longer needed, `disable --now` and `reset-failed` resolve its alert",
         )
 
-    def read_log(self, name: str, query: LogQuery) -> AsyncGenerator[SentLine, None]:
-        from agent.host.services.systemd.merged_unit_log import read_unit_log  # not for an idle agent
-
+    def read_log(self, name: str, query: LogQuery) -> AsyncGenerator[SentLine]:
         return read_unit_log(name.removeprefix(self.prefix), query, self.bus)

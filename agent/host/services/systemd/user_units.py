@@ -1,13 +1,10 @@
 """Adds the units of lingering users to the system's units. Ann's `sync.service` is listed as `ann+sync.service`."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os
 import pwd
 from collections.abc import Awaitable, Callable, Iterable
-from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -21,9 +18,7 @@ from agent.protocol.reading import Reading
 from agent.system.files.path_calls import call_on_path
 from agent.system.processes.machine import machine
 from discovery.text import os_text
-
-if TYPE_CHECKING:
-    from agent.host.services.systemd.user_manager import UserManager
+lazy from agent.host.services.systemd.user_manager import UserManager
 
 logger = logging.getLogger(__name__)
 
@@ -111,10 +106,6 @@ class UserUnits:
         """Creates a manager for each new lingering user, and drops the state of users who no longer linger."""
         self._managers = {user: each for user, each in self._managers.items() if buses.get(user) == each.bus}
         for user in buses.keys() - self._managers.keys():
-            from agent.host.services.systemd.user_manager import (
-                UserManager,  # lazy: most hosts have no lingering user
-            )
-
             logger.debug("watching the units of the lingering user %s", user)
             self._managers[user] = UserManager(
                 user, buses[user], USER_SOURCE + user, self._expectations, self._runs

@@ -1,7 +1,5 @@
 """Matches certificates against host names, and computes when they are about to expire. Pure."""
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple

@@ -4,8 +4,6 @@ Probes avoid asyncio's streams, which read ahead, use 256 KiB per TLS connection
 failed handshake.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os
@@ -16,12 +14,10 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import closing
 from functools import partial
 from itertools import chain, zip_longest
-from typing import Any, TypeVar
+from typing import Any
 
 from agent.mesh.network.happy_eyeballs import ADDR_HEAD_START_S, AllFailed, first_success
 from agent.mesh.network.probe.failure import ProbeFailed, socket_failure
-
-T = TypeVar("T")
 
 ADDRESSES_MAX = 8
 """Maximum number of addresses that are tried for one host name."""
@@ -69,7 +65,7 @@ class Connection:
         await asyncio.sleep(0)
         return await self.when_ready(partial(self.socket.recv, READ_BYTES))
 
-    async def when_ready(self, call: Callable[[], T], *, write: bool = False) -> T:
+    async def when_ready[T](self, call: Callable[[], T], *, write: bool = False) -> T:
         """Calls `call` on the non-blocking socket, waiting and retrying while it would block. Returns its result."""
         while True:
             try:
@@ -132,7 +128,7 @@ async def knock(address: str, port: int) -> None:
         raise socket_failure(error) from error
 
 
-async def try_addresses(
+async def try_addresses[T](
     addresses: Sequence[str],
     attempt: Callable[[str], Awaitable[T]],
     dispose: Callable[[T], object] = lambda result: None,

@@ -1,7 +1,5 @@
 """The probe for dns:// checks, which resolves a name with the system's resolver or with a given server."""
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 from functools import partial
@@ -9,6 +7,7 @@ from functools import partial
 from agent.mesh.network.probe.connection import try_addresses
 from agent.mesh.network.probe.failure import ProbeFailed
 from agent.mesh.network.probe.prober import Probe
+lazy from agent.mesh.network.probe.dns_query import AAAA, A, query_server
 
 ADDRESSES_IN_DETAIL = 3
 
@@ -38,8 +37,6 @@ async def probe_dns(probe: Probe) -> str:
 
 async def _resolve_with_server(probe: Probe, *, prefer_ipv6: bool) -> tuple[str, ...]:
     """Returns the name's addresses of the preferred family, or else of the other. Sets `probe.address` to the server."""
-    # Imported here, because checks that use the system's resolver don't need the DNS client.
-    from agent.mesh.network.probe.dns_query import AAAA, A, query_server
 
     endpoint = probe.endpoint
     servers = await probe.look_up(endpoint.server)

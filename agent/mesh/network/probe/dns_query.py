@@ -3,8 +3,6 @@
 dnspython isn't used because it would take most of the memory budget of checks.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ipaddress

@@ -1,7 +1,5 @@
 """The error that ends a probe."""
 
-from __future__ import annotations
-
 import errno
 import os
 

@@ -1,7 +1,5 @@
 """Sends a probe's HTTP request, and examines the response. Bodies are searched as they arrive, and never stored."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import re

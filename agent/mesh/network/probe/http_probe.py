@@ -1,9 +1,6 @@
 """The probe for http:// and https:// checks: follows redirects, and checks the final response."""
 
-from __future__ import annotations
-
 import contextlib
-from typing import TYPE_CHECKING
 
 from agent.mesh.network.probe.failure import ProbeFailed
 from agent.mesh.network.probe.prober import Probe
@@ -11,9 +8,7 @@ from agent.mesh.network.probe.redirect_session import RedirectSession
 from agent.protocol.ops.endpoint import redirect_target, with_parameters
 from agent.protocol.ops.probe_result import GOOD_STATUSES
 from discovery.wording import counted
-
-if TYPE_CHECKING:
-    from agent.mesh.network.probe.http_exchange import Exchange
+lazy from agent.mesh.network.probe.http_exchange import Exchange, status_text
 
 REDIRECT_STATUSES = (301, 302, 303, 307, 308)
 STATUSES_IN_DETAIL = 3
@@ -26,9 +21,6 @@ async def probe_http(probe: Probe) -> str:
     session = RedirectSession(endpoint, expected)
     while True:
         with contextlib.closing(await probe.connect(endpoint)) as connection:
-            # Imported only now, so that a host that can't connect to the endpoint doesn't load h11.
-            from agent.mesh.network.probe.http_exchange import Exchange, status_text
-
             exchange = Exchange(connection)
             probe.on_timeout = "timeout", "connected, but no response to the HTTP request"
             status, location = await exchange.send_request(endpoint, session.build_request(endpoint))

@@ -4,8 +4,6 @@
 probes of one name share a query, so that threads don't pile up while a name server is down.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import socket

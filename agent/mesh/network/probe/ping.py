@@ -1,7 +1,5 @@
 """The probe for ping:// checks, which sends ICMP echo requests until a reply arrives."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -3,8 +3,6 @@
 Each protocol's module is imported at its first use, so that a TCP health check doesn't load h11.
 """
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import logging
@@ -12,7 +10,6 @@ import time
 from collections.abc import Awaitable, Callable
 from contextlib import closing
 from functools import partial
-from typing import TypeVar
 
 from agent.mesh.network.probe.certificates import Lifetime
 from agent.mesh.network.probe.connection import Connection, connect, knock, try_addresses
@@ -23,10 +20,10 @@ from agent.protocol.ops.probe_result import Expectation, ProbeResult, Result
 from agent.system.clocks.steady_clock import steady_ms
 from discovery.text import clean
 from discovery.time_units import HOUR_MS
+lazy from agent.mesh.network.probe.tls import start_tls
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 DETAIL_MAX = 200
 ADDRESSES_SHOWN = 32
@@ -108,7 +105,7 @@ class Probe:
             self.address = addresses[0]
         return addresses
 
-    async def reach(
+    async def reach[T](
         self,
         host: str,
         attempt: Callable[[str], Awaitable[T]],
@@ -134,8 +131,6 @@ class Probe:
         return connection
 
     async def _start_tls(self, connection: Connection, host: str) -> None:
-        from agent.mesh.network.probe.tls import start_tls
-
         # `tls_name` doesn't apply after a redirect to another host.
         if host == self.endpoint.host and self.expected.tls_name:
             host = self.expected.tls_name

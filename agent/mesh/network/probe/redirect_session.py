@@ -3,8 +3,6 @@
 `http.cookiejar` isn't used: it loads urllib and email, and sends cookies to other ports and hosts of a domain.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import NamedTuple

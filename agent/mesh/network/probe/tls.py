@@ -1,7 +1,5 @@
 """The TLS handshake of a probe. It accepts the servers that curl accepts on this host."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os
@@ -46,8 +44,6 @@ TOO_OLD = (
     "DH_KEY_TOO_SMALL",
 )
 """OpenSSL's error reasons for outdated TLS servers, which are accepted only with `verify = false`."""
-LEGACY_SERVER_CONNECT = 0x4
-"""Accepts servers from before RFC 5746. Python names this option from 3.12 on."""
 
 
 class _TrustStore:
@@ -107,7 +103,7 @@ def _unverified_context() -> ssl.SSLContext:
     context = _new_context(ssl.CERT_NONE)
     context.set_ciphers("DEFAULT:@SECLEVEL=0")  # else a short key would be refused
     context.minimum_version = ssl.TLSVersion.MINIMUM_SUPPORTED
-    context.options |= LEGACY_SERVER_CONNECT
+    context.options |= ssl.OP_LEGACY_SERVER_CONNECT
     return context
 
 
@@ -215,7 +211,7 @@ def _lifetimes(chain: list[_Certificate], is_redirected: bool) -> list[Lifetime]
 
 def _read_chain(tls_socket: ssl.SSLSocket, *, verified: bool) -> list[_Certificate]:
     """Returns the verified chain up to the trusted root, or the chain as sent. Empty if a certificate is unreadable."""
-    # The public methods need Python 3.13, and return only bytes. The private ones exist since 3.10.
+    # The public methods return only bytes, and parsing those would need cryptography.x509.
     ssl_object: Any = tls_socket._sslobj  # type: ignore[attr-defined]
     try:
         chain = ssl_object.get_verified_chain() if verified else ssl_object.get_unverified_chain()

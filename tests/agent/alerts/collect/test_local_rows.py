@@ -1,7 +1,5 @@
 """The rows of its own mesh as who tells alerts follows them."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """The alert `mesh down`, on virtual time."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.alerts.collect.mesh_problems import AlertMeshRow, for_user_rule, mesh_problem

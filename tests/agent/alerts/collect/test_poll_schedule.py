@@ -1,7 +1,5 @@
 """When the sender of alerts fetches the rows of a view."""
 
-from __future__ import annotations
-
 from math import inf
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests what each receiver gets and when, also if it is down, busy or new."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """One word to receivers of each sort: what arrives, and what is said where it doesn't."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import socket

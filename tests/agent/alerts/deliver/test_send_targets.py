@@ -1,7 +1,5 @@
 """One URL with several targets: each gets a message once, whatever the others answer."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import smtplib

@@ -1,7 +1,5 @@
 """Tests messages to stand-ins of Slack, Telegram and Discord: what the chat shows, and what is said of a refusal."""
 
-from __future__ import annotations
-
 import errno
 import io
 import json

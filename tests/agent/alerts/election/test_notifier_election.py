@@ -1,7 +1,5 @@
 """Tests which node sends, also beside workstations."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """`[[alert]]` in a spec: what is taken, what is refused and how, and who can tell it."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Tests the matches, causes and messages of the built-in alerts."""
 
-from __future__ import annotations
-
 import tomllib
 import unicodedata
 from typing import Any

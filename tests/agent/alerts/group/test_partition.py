@@ -1,7 +1,5 @@
 """Tests which missing nodes count as dead, and which as out of sight of the node that looks."""
 
-from __future__ import annotations
-
 import math
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests what is known of an alert that several nodes have written."""
 
-from __future__ import annotations
-
 from itertools import permutations
 
 import msgspec

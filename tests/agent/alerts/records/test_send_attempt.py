@@ -1,7 +1,5 @@
 """Tests the pause that a receiver asks for, and that no reason quotes a URL."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.alerts.records.send_attempt import SendFailure, retry_after_s, without_url

@@ -1,7 +1,5 @@
 """Tests when a report is due, who has claimed it, and what it counts."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from datetime import datetime

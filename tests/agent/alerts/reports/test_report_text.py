@@ -1,7 +1,5 @@
 """Tests what a report says, that it fits a phone, and when its sender is in doubt."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that a maintenance window delays notifications, and loses none."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from unittest.mock import Mock
 

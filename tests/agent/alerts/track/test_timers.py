@@ -1,7 +1,5 @@
 """Tests when an alert begins and ends: matches and a clock go in, alerts come out."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

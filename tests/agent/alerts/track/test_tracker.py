@@ -1,7 +1,5 @@
 """Tests that one cause is one message: rows of a mesh go in, notifications come out."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """Tests what a node knows of its mesh for the messages of alerts."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """The access set: who may add to it, and what its records mean."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

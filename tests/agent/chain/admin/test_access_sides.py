@@ -1,7 +1,5 @@
 """Tests that the order in which hosts answer doesn't decide whose access records this machine stores."""
 
-from __future__ import annotations
-
 from itertools import permutations
 
 import pytest

@@ -1,7 +1,5 @@
 """The admin chain of one node over its store: checkpoints on disk, records that come late, and the audit of it."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import random

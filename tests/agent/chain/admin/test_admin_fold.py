@@ -1,7 +1,5 @@
 """The admin chain as every node folds it: one state of one set of records, whatever way they came."""
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 import random

@@ -1,7 +1,5 @@
 """The audit: what was done and what was refused, and files that stock ssh-keygen verifies."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from datetime import datetime

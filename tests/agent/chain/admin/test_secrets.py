@@ -1,7 +1,5 @@
 """Tests how the admin chain folds the ops on secrets and contacts."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from agent.chain.admin.admin_fold import AdminFold

@@ -1,7 +1,5 @@
 """The journal as its neighbours see it: records, facts and ops are there after reopening, a crash and SIGKILL."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import signal

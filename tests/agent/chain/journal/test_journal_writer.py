@@ -1,7 +1,5 @@
 """A journal on a slow disk: only durable writes wait, and the chain stays whole whatever happens meanwhile."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

@@ -1,7 +1,5 @@
 """The loads in a node's chain, found by their time: all of a stretch, nothing beside it, and little read for it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from agent.chain.journal.load_records import SAMPLES_MAX, Sample, samples

@@ -1,7 +1,5 @@
 """Loads over days: rolled up by the hour in the chain itself, and told again at even steps."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import msgspec

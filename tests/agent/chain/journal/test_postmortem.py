@@ -1,7 +1,5 @@
 """A node's journal is with its holders: they tell its last minutes, and give back what it lost."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Minutes of the largest services, written to records and found again."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Which pushed records are on disk before they are confirmed."""
 
-from __future__ import annotations
-
 from agent.chain.journal.postmortem import COMMAND_KIND, VITALS_KIND
 from agent.chain.record import Dispatched, Record, encode
 from agent.chain.replication.feed_server import is_only_load

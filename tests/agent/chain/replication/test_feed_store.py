@@ -1,7 +1,5 @@
 """What a feed says is kept is there after SIGKILL, and a full disk refuses commits and nothing else."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

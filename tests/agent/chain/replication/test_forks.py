@@ -1,7 +1,5 @@
 """A node that was restored from a snapshot forks its feeds, and no record of any branch is lost."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import random

@@ -1,7 +1,5 @@
 """Chains on several nodes end alike, whatever was cut off, restarted, damaged or forked meanwhile."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

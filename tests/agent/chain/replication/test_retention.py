@@ -1,7 +1,5 @@
 """The old end of a feed is cut and whole chains are dropped, and what stays is still believed."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import threading

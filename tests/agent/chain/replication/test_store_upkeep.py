@@ -1,7 +1,5 @@
 """Copies of journals stay within their limits, also those of nodes that are gone."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

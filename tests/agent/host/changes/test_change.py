@@ -1,7 +1,5 @@
 """Form of a change in the journal, and its words."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from hypothesis import given

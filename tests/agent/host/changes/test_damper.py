@@ -1,7 +1,5 @@
 """Limit for subjects that change again and again."""
 
-from __future__ import annotations
-
 from agent.host.changes.change import Change
 from agent.host.changes.damper import SINGLE_PER_DAY, Damper
 from discovery.time_units import HOUR_MS

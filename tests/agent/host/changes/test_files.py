@@ -1,7 +1,5 @@
 """Changes of files, from two states of their folder."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """Words for a change that came shortly before trouble."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Changes of real files, found by a watch and by the next process."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Changes in the records of a node's journal."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

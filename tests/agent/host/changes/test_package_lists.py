@@ -1,7 +1,5 @@
 """Changes of packages, from two lists of what is installed."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Changes of packages, from the logs of dpkg and pacman."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta, timezone
 
 import pytest

@@ -1,7 +1,5 @@
 """Present trouble of a node, and when it began."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from agent.host.changes.problem_start import PAUSE_MS, problem_began_ms

@@ -1,7 +1,5 @@
 """New lines of a log that is rotated and compressed."""
 
-from __future__ import annotations
-
 import gzip
 from pathlib import Path
 

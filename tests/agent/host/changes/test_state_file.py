@@ -1,7 +1,5 @@
 """The stored state of a host is read back whole, and a small change writes little."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Times at which a host is looked at for changes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from typing import Any, cast

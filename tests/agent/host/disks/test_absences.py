@@ -1,7 +1,5 @@
 """What is missing, and what was taken away on purpose."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

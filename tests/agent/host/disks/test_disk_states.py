@@ -1,7 +1,5 @@
 """States of file systems, and their forecasts."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

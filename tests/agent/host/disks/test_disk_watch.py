@@ -1,7 +1,5 @@
 """Real file systems in loop files and a real FUSE mount, watched as an agent does, and compared with `df` and `du`."""
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import os

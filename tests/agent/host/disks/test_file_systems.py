@@ -1,7 +1,5 @@
 """Which of a host's mounts are file systems that can fill up."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.host.disks.file_systems import FileSystem, file_systems, is_mounted_read_only

@@ -1,7 +1,5 @@
 """Tests of adding up the sizes in a folder."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A folder with the files of /proc and /sys, and programs that print what smartctl and zpool would."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

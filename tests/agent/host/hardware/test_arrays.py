@@ -1,7 +1,5 @@
 """Verdicts on arrays, from /proc/mdstat."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Verdicts on drives, from the output of smartctl."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from typing import Any

@@ -1,7 +1,5 @@
 """The monitor of hardware, with its reader's function in this process."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Drives, pools and sensors of a host that consists of files and two scripts."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -5,8 +5,8 @@ import gzip
 import lzma
 import os
 import random
-import sys
 import time
+from compression import zstd
 from pathlib import Path
 
 import pytest
@@ -20,7 +20,7 @@ from agent.text.masking import remember_secret
 from discovery.errors import Refused
 
 START_S = 1_700_000_000
-COMPRESSORS = {".gz": gzip.compress, ".xz": lzma.compress, ".bz2": bz2.compress}
+COMPRESSORS = {".gz": gzip.compress, ".xz": lzma.compress, ".bz2": bz2.compress, ".zst": zstd.compress}
 
 
 def stamped(second: int, text: str) -> str:
@@ -192,19 +192,6 @@ def test_damaged_rotated_file_is_named_and_the_rest_is_shown(logs, suffix, end):
     (logs / f"app.log.2{suffix}").write_bytes(COMPRESSORS[suffix](b"old\n" * 100)[:-16] + end)
     lines = texts(write(logs / "app.log", ["new"]))
     assert lines == ["new", f"… {logs}/app.log.2{suffix}: the compressed file is damaged"]
-
-
-def test_zstd_file_is_read_or_else_named(logs):
-    (logs / "app.log.2.zst").write_bytes(bytes.fromhex("28b52ffd0058210000") + b"old\n")
-    log = write(logs / "app.log", ["new"])
-    notes = []
-    found = collect(search_files(LogQuery(text="old"), 10, {}, notes))
-    if sys.version_info >= (3, 14):
-        assert texts(log) == ["old", "new"] and len(found) == 1
-    else:
-        reason = f"{logs}/app.log.2.zst: not read, because the agent's Python can't decompress zstd"
-        assert texts(log) == ["new", f"… {reason}"]
-        assert notes == [f"some of its log files are not searched, such as {reason}"]
 
 
 def test_search_names_the_unit_or_else_the_file_and_skips_binary_files(logs):

@@ -1,7 +1,5 @@
 """Stand-in for a container engine: the Docker API for one container, as Podman answers it. The host tests use a real one."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

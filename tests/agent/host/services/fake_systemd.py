@@ -1,7 +1,5 @@
 """Fake of systemd's manager on a private D-Bus, for machines without systemd. The host tests use the real one."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import signal

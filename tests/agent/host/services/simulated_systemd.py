@@ -1,7 +1,5 @@
 """A host with systemd and a journal on the virtual clock, watched by the agent's real polling loop."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

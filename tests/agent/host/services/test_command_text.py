@@ -1,7 +1,5 @@
 """Tests that command lines show the names of variables, and never their values."""
 
-from __future__ import annotations
-
 import shlex
 
 import pytest

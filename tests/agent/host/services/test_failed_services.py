@@ -1,7 +1,5 @@
 """Failed services of a host, as `qd failures` lists them."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -1,7 +1,5 @@
 """Which services of a host are failing."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

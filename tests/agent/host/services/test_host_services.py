@@ -1,7 +1,5 @@
 """Names of services of one host, and what is said where its containers can't be read."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

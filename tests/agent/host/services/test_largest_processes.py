@@ -1,7 +1,5 @@
 """Tests the choice of the largest processes, on a process table of files."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

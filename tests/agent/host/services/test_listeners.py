@@ -1,7 +1,5 @@
 """Tests which ports of a host belong to which service."""
 
-from __future__ import annotations
-
 import os
 import socket
 import struct

@@ -1,7 +1,5 @@
 """Tests on which ports the processes of a service listen."""
 
-from __future__ import annotations
-
 import os
 import socket
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Processes of a host or container, read from /proc."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from agent.host.services.process_table import scan_processes

@@ -1,7 +1,5 @@
 """Services of a host: names, states, protected units, and the service of a process."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.host.services.process_table import Process, ProcessScan, cpu_shares, process_tree

@@ -1,7 +1,5 @@
 """Tests of signalling a process that an operator saw in the list of processes."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

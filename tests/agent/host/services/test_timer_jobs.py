@@ -1,7 +1,5 @@
 """Services that a timer starts, and which of them `qd services --all` lists."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

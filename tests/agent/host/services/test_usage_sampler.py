@@ -1,7 +1,5 @@
 """The use of services from one record to the next."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Tests of reading cron jobs from files like Debian's."""
 
-from __future__ import annotations
-
 import os
 from datetime import datetime
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests of the list `timers` against a fake systemd."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

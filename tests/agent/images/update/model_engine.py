@@ -1,7 +1,5 @@
 """A model of Docker with Compose, and of Podman with Quadlets, that can lose power before each of its changes."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import hashlib

@@ -1,7 +1,5 @@
 """An ops desk with everything around it that a test turns: clocks, operators, a node, and stand-ins for signatures."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import json

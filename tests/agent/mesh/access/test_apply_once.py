@@ -1,7 +1,5 @@
 """An op is applied once, however often it is sent, whoever goes away, and over a restart."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 

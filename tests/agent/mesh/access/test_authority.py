@@ -1,7 +1,5 @@
 """Who may command a node: its host's file, the mesh's roster, and what each of them can't give."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Whoever floods the ops desk fills neither its record nor its memory, and takes nobody else's nonce."""
 
-from __future__ import annotations
-
 import asyncio
 
 from agent.mesh.access.nonces import (

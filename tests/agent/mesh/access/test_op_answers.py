@@ -1,7 +1,5 @@
 """What an op is answered, what is recorded and told of it, and that a refused one changes nothing."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """An op is judged by its first fault, whether a stand-in signed it or ssh-keygen."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import subprocess

@@ -1,7 +1,5 @@
 """Which records a host keeps when an admin hands it the mesh's access set."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.chain.admin.access_record import signed_record

@@ -1,7 +1,5 @@
 """The files of a machine that creates or joins a mesh."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

@@ -1,7 +1,5 @@
 """The file with a mesh's first operators: reading it, saving revocations in it, and comparing it with an inviter's."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import msgspec

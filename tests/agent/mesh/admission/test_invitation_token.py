@@ -1,7 +1,5 @@
 """The text of an invitation token."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

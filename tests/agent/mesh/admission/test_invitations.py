@@ -1,7 +1,5 @@
 """The agent's side of an invitation: it admits one node key, while the invitation and its author are valid."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

@@ -1,7 +1,5 @@
 """Where a newcomer looks for the mesh when the node that invited it is away."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

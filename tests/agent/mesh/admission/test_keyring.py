@@ -1,7 +1,5 @@
 """The key ring of a mesh: its steps, its file, and nodes that move it on together, without a network."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import os

@@ -1,7 +1,5 @@
 """A node with a new key is another one to its mesh, and what operators set goes with it."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A real Fanout over nodes whose answers a test gives."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from types import SimpleNamespace
 from typing import Any, cast

@@ -1,7 +1,5 @@
 """Nodes of other meshes: each change is one event, and the evidence for a departed node is kept."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

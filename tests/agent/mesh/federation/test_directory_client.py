@@ -1,7 +1,5 @@
 """Rows of other meshes that arrive together are verified in batches, so that other requests are answered meanwhile."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any, cast
 

@@ -1,7 +1,5 @@
 """The directory of a mesh: each follower gets each change, whenever other followers join."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

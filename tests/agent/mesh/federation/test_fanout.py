@@ -1,7 +1,5 @@
 """Calls to many nodes: those without a valid answer are named, and delay no other one."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from types import SimpleNamespace

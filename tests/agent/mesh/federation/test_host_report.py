@@ -1,7 +1,5 @@
 """What a summary says about the hosts of its mesh."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

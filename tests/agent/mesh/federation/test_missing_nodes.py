@@ -1,7 +1,5 @@
 """Missing nodes of other meshes: the publisher lists them, and the last nodes of a mesh are kept without one."""
 
-from __future__ import annotations
-
 import dataclasses
 import time
 from math import inf

@@ -1,7 +1,5 @@
 """Two meshes of the same name: each learns of the other, and no third one does."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from pathlib import Path

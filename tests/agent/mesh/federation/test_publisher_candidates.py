@@ -1,7 +1,5 @@
 """Candidates that may publish a mesh, as each of its nodes sees them."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

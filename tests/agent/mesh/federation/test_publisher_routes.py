@@ -1,7 +1,5 @@
 """A publisher keeps links to other meshes only from behind NAT, and only a bounded number."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

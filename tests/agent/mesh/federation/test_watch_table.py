@@ -1,7 +1,5 @@
 """The rules by which a remembered mesh is up, off or down."""
 
-from __future__ import annotations
-
 import random
 from itertools import permutations
 

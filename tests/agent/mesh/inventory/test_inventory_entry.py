@@ -1,7 +1,5 @@
 """Who is away: by what nodes know of each other, in whatever order they heard it."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -5,8 +5,6 @@ knows no address to open a link to, and the addresses of the members belong to n
 process.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

@@ -1,8 +1,6 @@
 """Nodes of several meshes on loopback, with links and relays but without gossip. Tests decide which ones can dial each
 other."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib

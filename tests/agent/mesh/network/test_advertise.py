@@ -1,7 +1,5 @@
 """Advertised addresses: a change is announced, and a node without a network can't invite."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from types import SimpleNamespace

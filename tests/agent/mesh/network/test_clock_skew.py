@@ -1,7 +1,5 @@
 """A node whose clock differs from most others says so, and takes it back once it is right."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

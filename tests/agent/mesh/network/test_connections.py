@@ -1,7 +1,5 @@
 """Links that no caller waits for are dialled a few at a time, and delay no other call."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

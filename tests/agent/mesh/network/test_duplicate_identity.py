@@ -1,7 +1,5 @@
 """Two hosts with one key are reported, and a copy that starts beside the original is refused."""
 
-from __future__ import annotations
-
 import itertools
 import shutil
 from pathlib import Path

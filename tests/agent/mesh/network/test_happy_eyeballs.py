@@ -1,7 +1,5 @@
 """Parallel attempts: one result is used, and nothing is left over from the others."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from typing import Any

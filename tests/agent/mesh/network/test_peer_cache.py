@@ -1,7 +1,5 @@
 """Addresses saved over a restart: present members, and for a day the lost ones."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

@@ -1,7 +1,5 @@
 """The check of `qd doctor` on the way to other members: what is blocked, and to which members."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 

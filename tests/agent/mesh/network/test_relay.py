@@ -1,7 +1,5 @@
 """A relay connects permitted callers to members of its mesh only, within limits, and leaves nothing behind."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Calls over a link whose path has died without any error: the same request takes another route."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Tests of streams from a node that is slow, frozen or behind a cut link."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

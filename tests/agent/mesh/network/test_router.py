@@ -1,7 +1,5 @@
 """Routes to a member: direct where it can be dialled, else through a gateway. Its key is proven on both."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

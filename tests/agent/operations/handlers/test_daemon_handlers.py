@@ -1,7 +1,5 @@
 """Ops on one daemon as their target takes them: what is there, what isn't, and what the answer says."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 from typing import Any, cast

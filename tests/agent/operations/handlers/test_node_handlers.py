@@ -1,7 +1,5 @@
 """Ops that meet each other at one node: the real engine judges, and no answer claims what did not happen."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Any event of the engine, in a world small enough that they meet: for property tests."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Simulated node for tests of the reconciler: takes events at chosen times, and returns the actions of each tick."""
 
-from __future__ import annotations
-
 from typing import Any, Literal
 
 import msgspec

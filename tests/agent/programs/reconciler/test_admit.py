@@ -1,7 +1,5 @@
 """Admit: every row of its rule, slots that are given out once and given back exactly, and the outbox in front."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

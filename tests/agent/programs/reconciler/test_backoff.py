@@ -1,7 +1,5 @@
 """Tests of the delay before a crashed daemon starts again, and of what ends it."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

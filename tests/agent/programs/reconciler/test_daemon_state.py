@@ -1,7 +1,5 @@
 """Tests of the state that a node shows for each daemon, and of what it says about the node itself."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Explanations of actions about replicas and peers; daemons and maintenance have their own events."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.programs.reconciler.actions import (

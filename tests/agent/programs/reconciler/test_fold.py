@@ -1,7 +1,5 @@
 """The fold: samples kept and forgotten by the loop's time, a failure ring, no sequence that breaks it."""
 
-from __future__ import annotations
-
 import math
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Idleness: a node is idle if only an event can give its ticks something to do."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.programs.reconciler.fold import fold

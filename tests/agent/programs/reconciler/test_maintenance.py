@@ -1,7 +1,5 @@
 """Maintenance in the reconciler: every transition, and the controls that daemons get during a drain."""
 
-from __future__ import annotations
-
 from itertools import product
 
 import pytest

@@ -1,7 +1,5 @@
 """Degraded by itself: entered and left with hysteresis, never by one pause."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import pytest

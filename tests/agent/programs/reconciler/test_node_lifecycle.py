@@ -1,7 +1,5 @@
 """This node's own lifecycle: every legal walk, each move once, with its reason, and no illegal one ever."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

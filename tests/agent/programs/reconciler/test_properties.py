@@ -1,7 +1,5 @@
 """Properties of any run of events: replay, idempotence, order, and equal results of partial and full passes."""
 
-from __future__ import annotations
-
 import json
 import random
 from typing import Any

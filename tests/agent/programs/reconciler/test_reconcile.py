@@ -1,7 +1,5 @@
 """Reconcile: the locality arm, write-back, and what is in flight is not asked for again."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, ClassVar
 

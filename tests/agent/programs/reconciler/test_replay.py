@@ -1,7 +1,5 @@
 """`qd replay`: the contract of its lines, in and out, and that an incident replays to the same actions."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Arms 2, 3 and 6: what this node holds, how many hold what it leads, and moving the worst holder."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

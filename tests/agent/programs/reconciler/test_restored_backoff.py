@@ -1,7 +1,5 @@
 """Tests of backoffs that an agent restores after its restart."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

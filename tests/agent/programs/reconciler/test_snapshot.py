@@ -1,7 +1,5 @@
 """The snapshot: immutable, its unchanged sections shared, its ages computed when it is shown."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -1,7 +1,5 @@
 """Daemons that take their time to get ready, that wait for others, that are another version, and a node that stops."""
 
-from __future__ import annotations
-
 from agent.programs.reconciler.inputs import DaemonIntent, DaemonLifecycle, Stopping, Synced
 from agent.programs.reconciler.node_lifecycle import refusal
 from discovery.lifecycle import State

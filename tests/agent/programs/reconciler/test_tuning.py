@@ -1,7 +1,5 @@
 """Settings of the engine with their defaults, and the health of peers that follows from them."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.programs.reconciler.inputs import Health

@@ -1,7 +1,5 @@
 """Tests of the daemons that a node starts and stops: as wanted, held back, by an operator, and while it drains."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

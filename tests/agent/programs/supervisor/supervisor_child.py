@@ -7,8 +7,6 @@ run files; and `exec`, which restarts the program in the same process.
 With `--forks` each line of stdin is a folder: a forked copy of this process
 supervises there, writes `{"at": "start", "pid": PID}` and starts every daemon."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import os

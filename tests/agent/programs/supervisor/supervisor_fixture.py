@@ -1,7 +1,5 @@
 """A supervisor in the test's own process that records its events, with real daemon processes."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

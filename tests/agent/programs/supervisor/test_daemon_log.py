@@ -1,7 +1,5 @@
 """Logs of daemons: every line in order, escaped, and limited in size on disk and in memory."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

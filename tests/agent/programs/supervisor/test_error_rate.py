@@ -1,7 +1,5 @@
 """Tests of the number of errors in a log."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.programs.supervisor.error_rate import SAMPLE_LINES, ErrorRate, error_rate

@@ -1,7 +1,5 @@
 """A daemon that can't be executed is reported with the cause and its cure, not with the system's error alone."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Tests of what is kept of the output of failed commands."""
 
-from __future__ import annotations
-
 import os
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The files of daemons that left the spec stay for a week, within a limit of size."""
 
-from __future__ import annotations
-
 import os
 import time
 from pathlib import Path

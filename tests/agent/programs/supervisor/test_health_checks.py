@@ -1,7 +1,5 @@
 """Health checks, and how their results combine with the health that a daemon reports."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import AsyncIterator

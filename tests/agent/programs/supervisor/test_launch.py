@@ -1,7 +1,5 @@
 """Daemons inherit no descriptor, blocked signal or private variable of the agent."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

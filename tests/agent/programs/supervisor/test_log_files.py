@@ -1,7 +1,5 @@
 """Logs read from the disk: every line that is there, with its time, whatever was rotated away."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Rotation of a log on a disk with little room."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

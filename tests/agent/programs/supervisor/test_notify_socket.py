@@ -1,7 +1,5 @@
 """Notifications of daemons: readiness, status, watchdog and health, and those that are refused."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

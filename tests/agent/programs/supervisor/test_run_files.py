@@ -1,7 +1,5 @@
 """Daemons of an agent that was killed or updated run on, and the next agent adopts each of them once."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

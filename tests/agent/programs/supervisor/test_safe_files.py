@@ -1,7 +1,5 @@
 """Links and pipes in a folder of the daemon's user never make the agent write to other files."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable

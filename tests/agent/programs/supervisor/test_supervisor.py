@@ -1,7 +1,5 @@
 """Daemon processes are started, stopped and killed with their children, and their ends are reported."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import os

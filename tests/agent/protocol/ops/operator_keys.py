@@ -1,7 +1,5 @@
 """Keys and certificates of operators, and the role that a file gives them."""
 
-from __future__ import annotations
-
 import base64
 import subprocess
 from pathlib import Path

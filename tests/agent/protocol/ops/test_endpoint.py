@@ -1,7 +1,5 @@
 """Tests which addresses `qd reach` takes, and that nothing else than the address gets into a request."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """A control op as bytes: what is built decodes to the same verb, all else is refused by a stable code."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

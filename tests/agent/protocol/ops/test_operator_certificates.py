@@ -1,7 +1,5 @@
 """Tests of certificates as keys of operators. ssh-keygen makes them."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests of the lines of `authorized_operators`: the role that each gives, its options, and which lines are void."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Iterator

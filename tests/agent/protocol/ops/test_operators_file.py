@@ -1,7 +1,5 @@
 """Tests of reading `authorized_operators` again when it changes, and of files that let nobody in."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Settings: which source wins, valid values, and the error of one line for each mistake."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

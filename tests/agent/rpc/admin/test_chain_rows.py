@@ -1,7 +1,5 @@
 """Tests what `qd chains` says of chains, from what three live nodes keep."""
 
-from __future__ import annotations
-
 from agent.rpc.admin.audit_methods import mesh_rows, with_size
 
 ONE = "node/0000000000000001"

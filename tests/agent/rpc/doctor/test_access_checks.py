@@ -1,7 +1,5 @@
 """The results of `qd doctor` for the keys that hosts accept."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

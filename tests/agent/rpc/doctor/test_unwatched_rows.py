@@ -1,7 +1,5 @@
 """Which rows the list `unwatched` has, and which of them are lost."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.protocol.lists.contacts import ListedContact

@@ -1,7 +1,5 @@
 """Changes of a departed node, from the copies of its journal."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Tests who may read the services' past usage from the copies of other nodes' journals."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 from unittest.mock import AsyncMock, MagicMock

@@ -1,7 +1,5 @@
 """Changes before a node's trouble, on the node's page."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 from typing import Any, cast

@@ -1,7 +1,5 @@
 """The history of services, from the minutes that an agent records to the hours that it reports."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import statistics

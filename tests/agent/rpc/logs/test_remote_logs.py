@@ -1,7 +1,5 @@
 """Tests of log requests that are forwarded to another node."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator
 from unittest.mock import AsyncMock, Mock
@@ -21,7 +19,7 @@ def test_request_to_a_frozen_agent_ends_when_the_node_is_declared_dead(
     monkeypatch.setattr(remote_logs, "PRESENCE_POLL_S", 0.001)
     member = Mock(id=2, present=True, record=Mock(mesh="lab"))
 
-    async def frozen(*_: object) -> AsyncGenerator[LogMessage, None]:
+    async def frozen(*_: object) -> AsyncGenerator[LogMessage]:
         member.present = False
         yield await asyncio.get_running_loop().create_future()
 

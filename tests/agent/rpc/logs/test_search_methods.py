@@ -1,7 +1,5 @@
 """A search over many nodes: hits come once, the newest are kept, and nodes that were not searched are named."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 from typing import Any, cast

@@ -1,7 +1,5 @@
 """The output of failed commands is for admins, and a member reads only the cause of a failure."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from types import SimpleNamespace

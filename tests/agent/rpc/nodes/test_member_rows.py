@@ -1,7 +1,5 @@
 """Rows and pages: the values that a view shows for a member, and None for unknown ones."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """The `watch` stream of a large mesh: all rows once, and then the changed ones."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Forwarded calls: a console may name any node as target, a forwarding node only the one that it calls."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 from typing import Any, cast

@@ -1,7 +1,5 @@
 """Tests how many checks one host makes."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """Names and ids of nodes: present nodes win over departed ones, and exact names over prefixes."""
 
-from __future__ import annotations
-
 import base64
 from types import SimpleNamespace
 from typing import Any, cast

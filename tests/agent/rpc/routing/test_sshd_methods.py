@@ -1,7 +1,5 @@
 """Connections to a host's own sshd need role operate, for people and for other meshes. Every refusal is recorded."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Tests that a deadline passes at its time, whatever happens to clocks, agent and host."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

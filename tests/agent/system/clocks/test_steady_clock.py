@@ -1,7 +1,5 @@
 """The steady clock ignores a step until it is confirmed, also across restarts and reboots."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.system.clocks import steady_clock

@@ -1,7 +1,5 @@
 """On a full disk the ops that relieve it are taken, and durable; the others are refused."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Writes run in order outside the event loop, and a stuck disk holds up nothing else."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from functools import partial

@@ -1,7 +1,5 @@
 """Access to files: what a replaced file keeps, and that no moment opens it to more people."""
 
-from __future__ import annotations
-
 import os
 import struct
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests of root's work in another user's folder. The user `nobody` stands in for the user of a read-only agent."""
 
-from __future__ import annotations
-
 import os
 import pwd
 import shutil

@@ -1,7 +1,5 @@
 """Disks without space or inodes are full; those that nobody can write to are not."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Calls on paths that may hang. A named pipe without a writer is such a path."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Tests of finding a node whose process hangs."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -1,7 +1,5 @@
 """Run files: reading a folder neither fails nor blocks, whatever is in it."""
 
-from __future__ import annotations
-
 import base64
 import json
 import os

@@ -1,7 +1,5 @@
 """Agents of other homes on this host: known by their command line, reached by what may be read of them."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

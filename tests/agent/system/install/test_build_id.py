@@ -1,7 +1,5 @@
 """The fingerprint: equal for equal code, different for any change, and cheap to keep asking for."""
 
-from __future__ import annotations
-
 import importlib.metadata
 import os
 import re

@@ -1,7 +1,5 @@
 """Tests of finding the code of this process and other copies on this host."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from pathlib import Path

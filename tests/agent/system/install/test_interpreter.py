@@ -1,7 +1,5 @@
 """Tests of the notice that an upgrade of the host's system has replaced the agent's Python."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

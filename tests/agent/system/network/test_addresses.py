@@ -1,7 +1,5 @@
 """Advertised addresses: those of this host, and none of the networks inside it."""
 
-from __future__ import annotations
-
 from ipaddress import ip_address
 from pathlib import Path
 

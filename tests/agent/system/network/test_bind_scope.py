@@ -1,7 +1,5 @@
 """The interface or network of `bind`: its addresses, and whom a node may talk to."""
 
-from __future__ import annotations
-
 from ipaddress import ip_address
 
 import pytest

@@ -1,7 +1,5 @@
 """Waiting for descriptors works in a process with many open files."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import resource

@@ -1,7 +1,5 @@
 """Tests of pidfds in a Python without the functions, and on a kernel without the system calls."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """Readers in processes of their own."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """Short programs with a time limit."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The event log: whole objects, a bounded ring, readers that can't hold it up, lines safe to print."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import json

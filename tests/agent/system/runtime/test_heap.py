@@ -1,7 +1,5 @@
 """A trim of the heap frees garbage that has grown old."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Process 1 of a container: orphans are reaped, and the agent keeps the exit statuses of its own children."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Signals: what ends a node, and what stays ignored because nohup said so."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Background tasks: none outlives its owner, each failure is reported once, and work that failed is started again."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

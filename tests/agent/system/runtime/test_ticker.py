@@ -1,7 +1,5 @@
 """Rooms that do something every so often do it at the same moments."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """A graph of loads: whole in whatever room it gets, gaps where nothing was recorded, times that fit below it."""
 
-from __future__ import annotations
-
 import time
 from datetime import datetime
 

@@ -1,7 +1,5 @@
 """Rows as they are said: nothing that only eyes read, and no figure without its name."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.protocol.lists.nodes import ListedNode

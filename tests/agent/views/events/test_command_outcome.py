@@ -1,7 +1,5 @@
 """Tests of how a recorded command ended."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.exec.remote_command import CommandExit

@@ -1,7 +1,5 @@
 """Tests of the signs before events."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

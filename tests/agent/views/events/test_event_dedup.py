@@ -1,7 +1,5 @@
 """Events of several tellers: each once, in the order of time."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from agent.views.events.event_dedup import SeenLines

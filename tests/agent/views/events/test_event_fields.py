@@ -1,7 +1,5 @@
 """Tests of decoding an event."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

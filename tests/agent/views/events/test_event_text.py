@@ -1,7 +1,5 @@
 """Events as people read them: words that go on from the name of the node."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Text of log lines."""
 
-from __future__ import annotations
-
 from agent.views.events.logs import (
     LINE_LIMIT,
     LogBuffer,

@@ -1,7 +1,5 @@
 """Locators: what they mean, how they fail, and what they leave of a fleet."""
 
-from __future__ import annotations
-
 import string
 from typing import Any
 

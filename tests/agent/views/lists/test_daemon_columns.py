@@ -1,7 +1,5 @@
 """Columns of the Services view."""
 
-from __future__ import annotations
-
 from agent.views.lists.daemon_columns import VIEW
 from agent.views.lists.daemons import DaemonRow
 from agent.views.tables.column_layout import layout

@@ -1,7 +1,5 @@
 """Tests of which services the view Services hides at first."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.views.lists.daemons import DaemonRow

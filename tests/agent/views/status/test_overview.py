@@ -1,7 +1,5 @@
 """Tests of the list of problems in the whole fleet, at the top of the first screen."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

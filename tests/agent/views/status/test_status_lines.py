@@ -1,7 +1,5 @@
 """Tests the sentences about error counters, wrong clocks, and changes that wait to be confirmed."""
 
-from __future__ import annotations
-
 from agent.protocol.lists.unconfirmed import ListedUnconfirmed
 from agent.views.fleet.fleet_state import Fleet, PendingRollback
 from agent.views.fleet.node_row import node_marks

@@ -1,7 +1,5 @@
 """The pure model: locators, ages, tables, forecasts, the fold of frames."""
 
-from __future__ import annotations
-
 import itertools
 import string
 from typing import Any

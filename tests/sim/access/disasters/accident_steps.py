@@ -1,7 +1,5 @@
 """Steps that happen to machines and to the network: outages, partitions, snapshots and backups."""
 
-from __future__ import annotations
-
 import shutil
 from dataclasses import replace
 

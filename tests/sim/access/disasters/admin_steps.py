@@ -1,7 +1,5 @@
 """Steps in which honest admins run commands. A command may fail; the rules judge only what it claims and causes."""
 
-from __future__ import annotations
-
 import math
 import re
 import time

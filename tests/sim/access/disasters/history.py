@@ -3,8 +3,6 @@
 There is no exact model of who may do what: in a partition, several outcomes are right.
 """
 
-from __future__ import annotations
-
 import contextlib
 import random
 import tempfile

@@ -1,7 +1,5 @@
 """Laptops, and hosts on which the real `qd deploy` installs real agents. Only ssh and systemd are simulated."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import json

@@ -1,7 +1,5 @@
 """Steps in which someone reads a host through another node. Only a ticket of a key that the host accepts may work."""
 
-from __future__ import annotations
-
 from unittest import mock
 
 import msgspec

@@ -1,7 +1,5 @@
 """The promises of docs/guides/security.md that hold in every history. They are checked as a user would see them."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 

@@ -1,7 +1,5 @@
 """The machines of one mesh, and the few facts about their past that the rules need."""
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 import re
@@ -9,7 +7,6 @@ import shutil
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TypeVar
 
 from agent.system.home import make_identity
 from discovery.identity import Identity
@@ -17,8 +14,6 @@ from discovery.sshkey import pub_fingerprint
 from tests.sim.access.disasters.machines import Logins, Machine, System
 from tests.sim.access.scene import NotPossible
 from tests.sim.access.world import CommandResult, World
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -118,7 +113,7 @@ class Site:
 
     # --- choices
 
-    def choose(self, options: Iterable[T]) -> T:
+    def choose[T](self, options: Iterable[T]) -> T:
         """Ranks the options by a hash. A step thus mostly keeps its choices when shrinking deletes an earlier step."""
         options = list(options)
         self.require(options != [])

@@ -1,7 +1,5 @@
 """Steps of a thief, who has an admin's folder or root on a host, and keeps trying after a lock-out."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from unittest import mock

@@ -3,8 +3,6 @@
 python -m tests.sim.alerts.on_call.history FIRST [COUNT]   # prints the story of one seed, or the faults of several
 """
 
-from __future__ import annotations
-
 import random
 import sys
 from collections.abc import Iterator

@@ -5,8 +5,6 @@ what is healthy or not theirs. A change and a timer can fall into the same tick,
 before or after the tick's step, and *must* arrive if it is due after the step.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase

@@ -1,7 +1,5 @@
 """Runs the agents' election, tracker and delivery on a `Scene`. Hosts apply a new spec, and senders poll, with a delay."""
 
-from __future__ import annotations
-
 import heapq
 import math
 import random

@@ -1,7 +1,5 @@
 """The truth about a mesh: what is broken, and what its operators have configured. Uses no code of the agent."""
 
-from __future__ import annotations
-
 import functools
 from dataclasses import dataclass, field
 from datetime import datetime

@@ -1,7 +1,5 @@
 """Generates the entries of a spec."""
 
-from __future__ import annotations
-
 import json
 import random
 from collections.abc import Sequence

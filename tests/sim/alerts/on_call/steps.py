@@ -1,7 +1,5 @@
 """Everything that breaks, and everything that an operator does. Each step changes the scene and the agents' input."""
 
-from __future__ import annotations
-
 import copy
 import hashlib
 import random

@@ -1,7 +1,5 @@
 """Tests that a followed stream continues over another agent, and ends with the reason if there is none."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -1,7 +1,5 @@
 """Tests of incident files: writing, reading and checking the signature, also of changed and broken files."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gzip

@@ -1,7 +1,5 @@
 """The console starts its own node only if the mesh would admit that node, and the node would accept the hosts."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from agent.chain.admin.access_record import signed_record

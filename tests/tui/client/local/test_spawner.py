@@ -1,8 +1,6 @@
 """Tests of nodes that the console starts: the dialog, the progress, and a temporary row until the node's mesh shows
 the node."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """Tests of how a node of this home starts again: with the options of its last start, unless others are given."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from pathlib import Path

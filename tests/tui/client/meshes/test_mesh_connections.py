@@ -1,7 +1,5 @@
 """Tests of the connections to several meshes."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

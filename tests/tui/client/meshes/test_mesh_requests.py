@@ -1,7 +1,5 @@
 """Tests of requests to several meshes."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of commands that meet a frozen or a slow mesh. The timeouts run on the virtual clock."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import time

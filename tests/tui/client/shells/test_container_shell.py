@@ -1,7 +1,5 @@
 """Runs the remote command of `qd ssh HOST/CONTAINER` in a real shell, whose PATH has only fake engines."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests of `qd ssh`: the route to a node's host, and which arguments belong to the remote command."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

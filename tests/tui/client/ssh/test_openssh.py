@@ -1,7 +1,5 @@
 """Tests of the options that keep the settings of ~/.ssh/config from redirecting an ssh that is started here."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of ops in the console: the forecast, the confirmation, the sending and the result."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

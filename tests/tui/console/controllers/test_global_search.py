@@ -1,7 +1,5 @@
 """Tests of the search over everything: hits appear as they come, and each leads to its place."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from functools import partial

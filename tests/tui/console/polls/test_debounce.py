@@ -1,7 +1,5 @@
 """Tests of the delay for requests that follow the cursor."""
 
-from __future__ import annotations
-
 import asyncio
 
 from tests.waiting import async_wait_until

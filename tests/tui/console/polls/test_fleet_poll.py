@@ -1,7 +1,5 @@
 """Tests of the Daemons, Failures and Logs views on the screen, and of the keys for admin ops."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from functools import partial

@@ -1,7 +1,5 @@
 """Tests of logs that are longer than what the console holds: every line can be reached, and none is left out unsaid."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Tests of the history of specs in the console: what changed, and the way back."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Tests of the spec in the console: it is shown, edited and forecast, and sent only after a confirmation."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from functools import partial

@@ -1,7 +1,5 @@
 """Tests of copying to the clipboard, in tmux with its default settings and without tmux."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests of the console on a real terminal: it restores the terminal, however it ends."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import pty

@@ -1,7 +1,5 @@
 """Tests that output written directly, without Textual, leaves the terminal as Textual would have drawn it."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import re

@@ -1,7 +1,5 @@
 """Tests the titled panels on their own, without the console."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

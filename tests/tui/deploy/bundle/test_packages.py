@@ -1,7 +1,5 @@
 """Tests of the bundle for a host, built from small fake packages. No installer runs."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,8 +1,6 @@
 """Tests of the Python that `qd deploy` brings: its choice, its download from a server on 127.0.0.1, its packing, and its
 unpacking by a shell."""
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import json

@@ -1,7 +1,5 @@
 """Tests of downloads from an unreliable server on 127.0.0.1, and of the list of builds."""
 
-from __future__ import annotations
-
 import json
 import os
 import ssl

@@ -1,7 +1,5 @@
 """Tests of the advice of `qd doctor` about the Python of agents."""
 
-from __future__ import annotations
-
 from agent.protocol.lists.nodes import ListedNode
 from agent.system.install.interpreter import AgentPython
 from tui.deploy.bundle.python_builds import Build

@@ -1,7 +1,5 @@
 """Tests what `qd deploy` says about the keys that lose access, and that it doesn't lock out its own signer."""
 
-from __future__ import annotations
-
 import shlex
 import shutil
 from pathlib import Path

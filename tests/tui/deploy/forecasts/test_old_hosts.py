@@ -1,7 +1,5 @@
 """Tests `qd deploy` on fake hosts that are too old to run beside this version."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of the first contact with a host: where its agent belongs, and how orders reach it."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

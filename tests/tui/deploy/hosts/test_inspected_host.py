@@ -1,7 +1,5 @@
 """Tests what a deploy concludes from a host's facts and installation."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

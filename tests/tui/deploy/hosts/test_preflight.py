@@ -1,7 +1,5 @@
 """Tests that planning refuses a host that can't install the agent. The hosts have no login, so nothing can be copied."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import gzip

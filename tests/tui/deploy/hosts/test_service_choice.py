@@ -1,7 +1,5 @@
 """Tests of the choice between a host's system service and a user's agent."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests the files and commands that keep an agent running."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 from pathlib import Path

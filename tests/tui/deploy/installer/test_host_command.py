@@ -1,7 +1,5 @@
 """Tests of the command `qd` on a host: it is found, and one that was there before stays."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 from unittest.mock import Mock

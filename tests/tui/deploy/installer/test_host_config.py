@@ -1,7 +1,5 @@
 """Tests how a deploy edits config.toml."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests records, checksums and the detection of other agents."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """Tests the installer's response lines."""
 
-from __future__ import annotations
-
 from contextlib import redirect_stdout
 from unittest.mock import Mock, call
 

@@ -1,7 +1,5 @@
 """Tests how a deploy reads the state of the agent on its host."""
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

@@ -1,7 +1,5 @@
 """The setting that keeps needrestart from restarting the agent."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.manual import MANUAL

@@ -1,7 +1,5 @@
 """Tests the orders of `qd deploy` and `qd undeploy` on a fake host. Starts and rollbacks are in test_version_trial.py."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

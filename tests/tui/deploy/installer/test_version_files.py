@@ -1,7 +1,5 @@
 """Tests the files of a version that is unpacked on a fake host."""
 
-from __future__ import annotations
-
 import errno
 from pathlib import Path
 from unittest.mock import Mock

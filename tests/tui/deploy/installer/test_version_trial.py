@@ -1,7 +1,5 @@
 """Tests first start, upgrade and rollback on a fake host: the commands, their order, and a failure at each step."""
 
-from __future__ import annotations
-
 import errno
 import signal
 import subprocess

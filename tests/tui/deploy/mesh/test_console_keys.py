@@ -1,7 +1,5 @@
 """Tests of the offer of `qd deploy` to let the user's ssh key open the console: when it asks, grants or prints."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from types import SimpleNamespace

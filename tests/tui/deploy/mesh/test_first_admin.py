@@ -1,7 +1,5 @@
 """Which key becomes the admin of the mesh that `qd deploy` creates."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from types import SimpleNamespace

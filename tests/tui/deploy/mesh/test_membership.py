@@ -1,7 +1,5 @@
 """Tests the mesh side of deploy and undeploy, with a mock agent and a virtual clock."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import socket

@@ -1,7 +1,5 @@
 """Tests whether replicated data survives the removal of nodes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests which node names are free, and which former name a host reuses."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of the names and settings that `qd deploy` gives to hosts, in a mesh with nodes that are away."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Tests when a host counts as up to date, and what its plan says and sends."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from typing import Any

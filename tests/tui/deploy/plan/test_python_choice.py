@@ -1,7 +1,5 @@
 """Tests the fallback from the agents' Python version, independently of the Python that runs the tests."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from unittest.mock import Mock

@@ -1,7 +1,5 @@
 """Runs the scripts that probe a host in a real shell, with fake programs and fake system files."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Tests the result row and exit status of one host."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import AsyncMock, Mock
 

@@ -1,7 +1,5 @@
 """Tests that the key of a login is found from ssh's log, with a fake ssh-add and ssh-keygen."""
 
-from __future__ import annotations
-
 import asyncio
 from base64 import b64encode
 from pathlib import Path

@@ -1,8 +1,6 @@
 """Tests of the login of `qd deploy` at a real sshd: the settings of ~/.ssh/config apply, the right host is reached, and
 the key that ssh used is known."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

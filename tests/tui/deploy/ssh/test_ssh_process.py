@@ -1,7 +1,5 @@
 """Tests the wrapper of the ssh master with fake processes and signals."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

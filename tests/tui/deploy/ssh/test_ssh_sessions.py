@@ -1,7 +1,5 @@
 """Tests of logins and sessions with a fake `ssh` and a fake `sudo`, which run commands in a local shell."""
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import os

@@ -1,7 +1,5 @@
 """Tests the responses to sudo's password prompt."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 from unittest.mock import AsyncMock, Mock, call

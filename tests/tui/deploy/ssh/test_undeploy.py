@@ -1,7 +1,5 @@
 """Tests `qd undeploy` on fake hosts: it drains, removes and forgets in that order, and removes nothing that is in use."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The page of `qd alerts show` and of the console's alert dialog."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.protocol.lists.alerts import ALERTS

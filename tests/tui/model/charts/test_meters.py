@@ -1,7 +1,5 @@
 """Tests meters and sparklines."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.views.drawing.spans import line_text

@@ -1,7 +1,5 @@
 """Tests of the lines in the dashboard's panels."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

@@ -1,8 +1,6 @@
 """Tests of the fleet at an earlier time, computed from the kept events, and of the Events view when it is moved back
 in time."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

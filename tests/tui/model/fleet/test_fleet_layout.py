@@ -1,7 +1,5 @@
 """Tests of how the Fleet dashboard divides the terminal."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import assume, example, given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Tests of the trouble with disks, hardware, checks and jobs on the first screen."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

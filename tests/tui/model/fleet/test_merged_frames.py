@@ -1,7 +1,5 @@
 """Tests of the one stream that the console gets from several meshes."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

@@ -1,7 +1,5 @@
 """Prints the host page from canned responses."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from agent.protocol.lists import LISTS

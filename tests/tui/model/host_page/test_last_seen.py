@@ -1,7 +1,5 @@
 """Tests how the console shows what the neighbours of a dead node last heard."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

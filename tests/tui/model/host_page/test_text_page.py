@@ -1,7 +1,5 @@
 """Tests of a node's page as text: problems come first, and every value names its source."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from typing import Any

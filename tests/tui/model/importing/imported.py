@@ -1,7 +1,5 @@
 """Imports a document as `qd import` does, and builds the rows of Uptime Kuma."""
 
-from __future__ import annotations
-
 import json
 import tomllib
 from typing import Any

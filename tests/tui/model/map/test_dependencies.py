@@ -1,7 +1,5 @@
 """Tests of what depends on a node, and of which nodes can't reach each other."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

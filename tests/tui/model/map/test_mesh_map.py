@@ -1,7 +1,5 @@
 """Tests of the Map without a screen: layout, cursor movement, links, labels and cards."""
 
-from __future__ import annotations
-
 from itertools import combinations
 from typing import Any
 

@@ -1,8 +1,6 @@
 """Tests of users' own commands for rows: valid and invalid entries, and that values from a row are never run as
 code."""
 
-from __future__ import annotations
-
 import shlex
 from typing import Any
 

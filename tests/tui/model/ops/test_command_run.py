@@ -1,7 +1,5 @@
 """Tests of collecting and formatting a command's output."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

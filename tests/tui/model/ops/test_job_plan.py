@@ -1,7 +1,5 @@
 """Tests the batches of a job, and the text about its end."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -1,8 +1,6 @@
 """Tests of output from many hosts at once: the order of the hosts, the one that differs, and harmless terminal
 sequences."""
 
-from __future__ import annotations
-
 import pytest
 
 from tui.model.ops.output_mux import SILENT_S, TURN_S, HostOutput, OutputMux, clean_lines, summary

@@ -1,7 +1,5 @@
 """Tests the warnings that precede a job with a reboot."""
 
-from __future__ import annotations
-
 from agent.protocol.lists.services import ListedService
 from tui.model.ops.reboot_warnings import GUEST_ENGINES, failed_reload_warnings, reboot_warnings
 from tui.model.ops.service_ref import service_effect

@@ -1,7 +1,5 @@
 """Tests of starting, stopping and restarting one daemon: its name, the forecast, and the keys of the Daemons view."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests that a small change to a spec touches only its own lines."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.spec.parser import read_spec

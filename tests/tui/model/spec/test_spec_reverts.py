@@ -1,7 +1,5 @@
 """Tests which differences between a file and the spec history count as reverts."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.spec.parser import read_spec

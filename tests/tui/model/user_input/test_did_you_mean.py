@@ -1,7 +1,5 @@
 """Tests of suggestions for typing mistakes in searches."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.protocol.lists.nodes import ListedNode

@@ -1,7 +1,5 @@
 """Tests that bytes from a terminal become the right keys, even if they arrive late or in pieces."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Tests of times that people type to find a place in a log."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 
 import pytest

@@ -1,9 +1,6 @@
 """`qd rotate-key`: replaces the mesh key."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING
 
 import click
 
@@ -16,10 +13,12 @@ from tui.cli.mesh_choice import choose_mesh
 from tui.cli.send_op import print_failure, require_yes, send_op
 from tui.exit_codes import OK, TIMED_OUT, USAGE, Fail, error_line
 from tui.ops.scope import Scope, require_mesh
-
-if TYPE_CHECKING:
-    from tui.client.client import Client
-
+lazy from agent.protocol.ops.op_args import RETIRE_MIN_MS
+lazy from agent.text.quantities import DEADLINE_MAX_MS
+lazy from tui.client.client import Client
+lazy from tui.ops.mesh_keys import fetch_rotated_key
+lazy from tui.ops.prepare.confirmations import rotation_confirmation
+lazy from tui.ops.sender import Target
 
 POLL_INTERVAL_S = 0.2
 
@@ -40,11 +39,6 @@ def rotate_key(scope: Scope) -> int:
 
 
 async def _rotate(scope: Scope) -> int:
-    from agent.protocol.ops.op_args import RETIRE_MIN_MS
-    from agent.text.quantities import DEADLINE_MAX_MS
-    from tui.ops.mesh_keys import fetch_rotated_key
-    from tui.ops.sender import Target
-
     retire_ms = scope.options["retire"]
     if not RETIRE_MIN_MS <= retire_ms <= DEADLINE_MAX_MS:
         raise Fail(
@@ -56,9 +50,6 @@ async def _rotate(scope: Scope) -> int:
         before = await client.ask(KEYS, Empty())
         signer = await scope.signer()
         if needs_confirmation(scope):
-            # Late, because a script shouldn't wait for that package.
-            from tui.ops.prepare.confirmations import rotation_confirmation
-
             require_yes(rotation_confirmation(client.mesh, client.name, before, signer.fingerprint))
 
         started_s = loop.time()

@@ -1,8 +1,6 @@
 """`qd admit`: lists the nodes that no admin has signed for, and admits one."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, TypedDict
+from typing import TypedDict
 
 import click
 
@@ -13,9 +11,12 @@ from tui.cli.send_op import require_yes
 from tui.exit_codes import USAGE, Fail
 from tui.ops.scope import Scope, print_notice, require_mesh
 from tui.prompts import Confirmation
-
-if TYPE_CHECKING:
-    from tui.client.client import Client
+lazy from agent.protocol.api.access import MEMBERS
+lazy from agent.protocol.ops.access_args import Admitted
+lazy from discovery.rpc import Empty
+lazy from tui.cli.text_table import table
+lazy from tui.client.client import Client
+lazy from tui.ops.admit_nodes import admit_nodes, id_of, right_of_name, verified_access
 
 
 class Candidate(TypedDict):
@@ -49,10 +50,6 @@ def admit(scope: Scope, name: str | None) -> None:
 
 
 async def _admit(scope: Scope, name: str | None) -> None:
-    from agent.protocol.api.access import MEMBERS
-    from discovery.rpc import Empty
-    from tui.ops.admit_nodes import id_of
-
     async with await scope.attach() as client:
         require_mesh(client, scope.mesh, "admit")
         unsigned = await client.ask(MEMBERS, Empty())
@@ -77,8 +74,6 @@ async def _admit(scope: Scope, name: str | None) -> None:
 
 
 def _print_list(scope: Scope, rows: list[Candidate]) -> None:
-    from tui.cli.text_table import table
-
     if scope.json:
         print_json(rows)
     elif rows:
@@ -103,9 +98,6 @@ def _choose(name: str, by_key: dict[bytes, Candidate]) -> bytes:
 
 
 async def _sign(scope: Scope, client: Client, pub: bytes, row: Candidate) -> None:
-    from agent.protocol.ops.access_args import Admitted
-    from tui.ops.admit_nodes import admit_nodes, right_of_name, verified_access
-
     name = row["name"]
     has_secrets = (
         row["state"] == "inherited" or right_of_name(await verified_access(client), name) is not False

@@ -1,7 +1,5 @@
 """`qd forget`: removes permanently offline nodes, with a signed entry in the mesh's replicated admin log."""
 
-from __future__ import annotations
-
 import click
 
 from agent.spec.selector import ALL_HOSTS
@@ -13,6 +11,9 @@ from tui.cli.targets import require_names, resolve_targets
 from tui.exit_codes import OK, USAGE, Fail
 from tui.ops.op_result import SUCCESS_RESULTS, blank_result
 from tui.ops.scope import Scope
+lazy from tui.cli.commands.access.stolen import lock_out_hosts
+lazy from tui.client.dial.nearby_agents import forget_host
+lazy from tui.ops.sender import Target, unlisted_target
 
 VERB = "forget"
 
@@ -43,17 +44,12 @@ def forget(
     require_names(VERB, nodes)
     since_ms = check_theft_options(VERB, stolen, keep, since)
     if stolen:
-        from tui.cli.commands.access.stolen import lock_out_hosts
-
         return run_async(lock_out_hosts(scope, nodes, keep, since_ms))
     return run_async(_forget(scope, nodes))
 
 
 async def _forget(scope: Scope, nodes: tuple[str, ...]) -> int:
     """Removes the named offline nodes from their mesh and from this machine's known hosts. Returns the exit status."""
-    from tui.client.dial.nearby_agents import forget_host
-    from tui.ops.sender import Target, unlisted_target
-
     incarnations: dict[str, int] = {}
     async with scope.resolver() as resolver:
 

@@ -1,11 +1,8 @@
 """`qd invite` and `qd join`: admit a host with a single-use token."""
 
-from __future__ import annotations
-
 import logging
 import shlex
 import time
-from typing import TYPE_CHECKING
 
 import click
 import msgspec
@@ -21,20 +18,34 @@ from agent.protocol.api.admission import (
     PageRequest,
 )
 from discovery.errors import LocalError, Refused, RemoteError, Unreachable
-from discovery.rpc import Empty, Method, Request, Response
+from discovery.rpc import Empty, Method
 from discovery.wording import span_text, with_advice
 from tui.cli.common import STDIN, print_json, print_text, read_text, run_async, scoped
 from tui.cli.help_layout import QdCommand
 from tui.cli.mesh_choice import choose_mesh
 from tui.exit_codes import FAILED, USAGE, Fail
 from tui.ops.scope import Scope, print_notice, require_mesh
-
-if TYPE_CHECKING:
-    from agent.mesh.admission.bootstrap import JoinPlan
-    from agent.mesh.admission.invitation_token import Token
-    from agent.system.home import Home
-    from discovery.links import Link
-    from discovery.member import Addr
+lazy from agent.chain.admin.access_record import signed_record
+lazy from agent.chain.admin.access_set import RECORDS_MAX
+lazy from agent.mesh.admission.bootstrap import (
+    JoinPlan,
+    bundled_access,
+    has_same_mesh,
+    join_mesh,
+    make_folders,
+    store_joined_key,
+)
+lazy from agent.mesh.admission.genesis_file import check_first_keys
+lazy from agent.mesh.admission.invitation_token import TTL_MAX_MS, TTL_MIN_MS, Token, decode_token
+lazy from agent.protocol.settings.option_parsers import host_port
+lazy from agent.system.home import Home
+lazy from agent.system.home.permissions import fix_permissions
+lazy from agent.system.network.addresses import is_loopback
+lazy from discovery.identity import Identity
+lazy from discovery.links import Link, dial
+lazy from discovery.member import Addr, addr_text
+lazy from tui.keys.signers import grant_command
+lazy from tui.ops.mesh_keys import issue_invitation
 
 logger = logging.getLogger(__name__)
 
@@ -68,11 +79,6 @@ def invite(scope: Scope, no_secrets: bool) -> None:
 
 
 async def _invite(scope: Scope, *, secrets: bool) -> None:
-    from agent.mesh.admission.invitation_token import TTL_MAX_MS, TTL_MIN_MS
-    from agent.protocol.settings.option_parsers import host_port
-    from agent.system.network.addresses import is_loopback
-    from tui.ops.mesh_keys import issue_invitation
-
     ttl_ms = scope.options["ttl"]
     if not TTL_MIN_MS <= ttl_ms <= TTL_MAX_MS:
         raise Fail(USAGE, "invite: a token's lifetime must be from 1 s to 24 h; change --ttl")
@@ -117,18 +123,12 @@ def join(scope: Scope, token: str) -> None:
 
 def join_with_token(scope: Scope, text: str) -> str:
     """Joins the mesh of the invitation token `text`, and returns the mesh's name."""
-    from agent.mesh.admission.invitation_token import decode_token
-
     token = decode_token(text)
     run_async(_join(scope, token))
     return token.mesh
 
 
 async def _join(scope: Scope, token: Token) -> None:
-    from agent.mesh.admission.bootstrap import has_same_mesh, join_mesh, make_folders, store_joined_key
-    from agent.system.home.permissions import fix_permissions
-    from discovery.identity import Identity
-
     home = scope.home
     mesh = token.mesh
     node_key = Identity.generate()
@@ -183,9 +183,6 @@ async def _join(scope: Scope, token: Token) -> None:
 
 async def _redeem(link: Link, token: Token, preview: MeshPreview, node_pub: bytes) -> JoinBundle:
     """Redeems the invitation token to admit the key `node_pub`. Returns the mesh's keys and signed access records."""
-    from agent.chain.admin.access_record import signed_record
-    from agent.chain.admin.access_set import RECORDS_MAX
-
     fields = {"invitation": preview.invitation, "pub": node_pub}
     record = signed_record(token.key(), "join", token.mesh, fields, preview.wall_ms)
     bundle = await _call(link, JOIN, JoinRequest(record.message, record.signature))
@@ -200,9 +197,6 @@ async def _redeem(link: Link, token: Token, preview: MeshPreview, node_pub: byte
 
 def _check_bundle(bundle: JoinBundle, token: Token, preview: MeshPreview) -> None:
     """Raises Refused if the inviting host adds an initial operator or omits a revocation, compared with the token."""
-    from agent.mesh.admission.bootstrap import bundled_access
-    from agent.mesh.admission.genesis_file import check_first_keys
-
     check_first_keys(bundle.genesis, token.first_keys, token.mesh, preview.node)
     state = bundled_access(token.mesh, bundle).state
     invitation = state.invitations.get(preview.invitation)
@@ -221,10 +215,6 @@ async def _connect_to_inviter(token: Token) -> tuple[Link, list[Addr]]:
     Returns (link, addresses), where the agent's addresses start with the one that responded. Loopback addresses are
     omitted if there are others, because they may lead to the agent only through a temporary ssh tunnel.
     """
-    from agent.system.network.addresses import is_loopback
-    from discovery.links import dial
-    from discovery.member import addr_text
-
     errors: list[str] = []
     host_key_error: Refused | None = None
     for addr in token.addrs:
@@ -261,7 +251,9 @@ async def _connect_to_inviter(token: Token) -> tuple[Link, list[Addr]]:
     raise Unreachable(f"token: {', '.join(errors)}; check that the node is running and reachable from here")
 
 
-async def _call(link: Link, method: Method[Request, Response], request: Request) -> Response:
+async def _call[Request, Response](
+    link: Link, method: Method[Request, Response], request: Request
+) -> Response:
     try:
         return await link.call(method, request, CALL_TIMEOUT_S)
     except Refused as error:
@@ -305,8 +297,6 @@ def _print_already_joined(scope: Scope, preview: MeshPreview) -> None:
 
 
 def _join_json(home: Home, plan: JoinPlan, inviter: str) -> dict[str, object]:
-    from discovery.member import addr_text
-
     return {
         "mesh": plan.mesh,
         "home": _root(home),
@@ -325,8 +315,6 @@ def _join_json(home: Home, plan: JoinPlan, inviter: str) -> dict[str, object]:
 
 def _grant_command(home: Home) -> str:
     """Returns the shell command that grants this machine's operator key access to the whole mesh."""
-    from tui.keys.signers import grant_command
-
     path = home.operator_key_file
     return grant_command(path.with_name(f"{path.name}.pub").read_text(encoding="utf-8").strip())
 

@@ -1,13 +1,11 @@
 """`qd operators`: lists, grants and revokes the keys that can command a mesh."""
 
-from __future__ import annotations
-
 import logging
 import re
 import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -25,9 +23,24 @@ from tui.exit_codes import FAILED, OK, USAGE, Fail
 from tui.ops.op_result import SUCCESS_RESULTS, OpResult, blank_result
 from tui.ops.scope import Scope, format_notice, print_notice, require_mesh
 from tui.prompts import Confirmation
-
-if TYPE_CHECKING:
-    from tui.client.client import Client
+lazy from agent.chain.admin.admin_state import parse_grant
+lazy from agent.protocol.ops.operator_lines import InvalidLine, portable_line
+lazy from agent.text.textfiles import decode_text
+lazy from tui.cli.commands.access.stolen import lock_out_key
+lazy from tui.client.client import Client
+lazy from tui.client.dial.access_sync import login_fingerprints
+lazy from tui.model.user_input.time_input import parse_time_ms
+lazy from tui.ops.access_change import Spread, send_access_op, spread
+lazy from tui.ops.revocation import (
+    FINGERPRINT,
+    access_in_other_meshes,
+    find_key,
+    granted_keys,
+    items_created_by,
+    key_label,
+    revocation_fields,
+)
+lazy from tui.ops.sender import Target
 
 logger = logging.getLogger(__name__)
 
@@ -52,8 +65,6 @@ since_option = click.option(
 
 def check_theft_options(command: str, stolen: bool, keep: Sequence[str], since: str | None) -> int | None:
     """Validates the options that go with `--stolen`, and returns `--since` as a Unix time in milliseconds."""
-    from tui.model.user_input.time_input import parse_time_ms
-
     if not stolen and (keep or since is not None):
         option = "--keep" if keep else "--since"
         raise Fail(USAGE, f"{command}: {option} needs --stolen; without it, no other key is revoked")
@@ -165,17 +176,11 @@ def revoke(
     if stolen and from_now:
         raise Fail(USAGE, f"{REVOKE}: --from-now would accept the thief's commands; omit it with --stolen")
     if stolen:
-        from tui.cli.commands.access.stolen import lock_out_key
-
         raise click.exceptions.Exit(run_async(lock_out_key(choose_mesh(scope), who, keep, since_ms)))
     raise click.exceptions.Exit(run_async(_revoke(choose_mesh(scope), who, from_now)))
 
 
 async def _revoke(scope: Scope, key_name: str, from_now: bool) -> int:
-    from tui.client.dial.access_sync import login_fingerprints
-    from tui.ops.access_change import Spread, spread
-    from tui.ops.revocation import granted_keys, items_created_by, revocation_fields
-
     change = f"revoke all access for {key_name}"
     async with await scope.attach() as client:
         require_mesh(client, scope.mesh, "operators")
@@ -222,8 +227,6 @@ async def _find_key(client: Client, key_name: str) -> tuple[ListedOperator, list
 
     The keys that only one host accepts are fetched only if no active operator of the mesh has the name.
     """
-    from tui.ops.revocation import FINGERPRINT, find_key
-
     keys = (await client.fetch(OPERATORS, Query(mesh=client.mesh))).rows
     if not FINGERPRINT.fullmatch(key_name) and all(key.comment != key_name or key.revoked for key in keys):
         logger.debug("no operator of the mesh has the name; querying the hosts' local keys")
@@ -250,8 +253,6 @@ async def _print_consequences(
     `created` has the names of the objects that the key created, by kind. `granted` has the keys to which it gave a
     role, and `admitted` the names of the nodes that it admitted.
     """
-    from tui.ops.revocation import access_in_other_meshes, key_label
-
     lines = []
     for kind, names in created.items():
         listed = ", ".join(names)
@@ -286,9 +287,6 @@ async def _send(scope: Scope, client: Client, verb: str, args: Mapping[str, obje
 
     `change` describes the change in the confirmation prompt.
     """
-    from tui.ops.access_change import send_access_op
-    from tui.ops.sender import Target
-
     if needs_confirmation(scope):
         require_yes(Confirmation(verb.replace("_", " "), f"{change} in mesh {client.mesh}?"))
     result = await send_access_op(client, await scope.signer(), verb, args, scope.timeout_s)
@@ -312,10 +310,6 @@ def _report(
 
 def _grant_line(key: str, role: str) -> str:
     """Returns the `authorized_keys` line for a public key, given as a path or as text. Keeps the key's options."""
-    from agent.chain.admin.admin_state import parse_grant
-    from agent.protocol.ops.operator_lines import InvalidLine, portable_line
-    from agent.text.textfiles import decode_text
-
     text = key
     source = "the key given"
     if not PUBLIC_KEY_PATTERN.search(key):

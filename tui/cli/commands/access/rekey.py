@@ -1,7 +1,5 @@
 """`qd rekey`: replaces the key of a local node, for example after a cloned disk gave two hosts the same key."""
 
-from __future__ import annotations
-
 import logging
 import shlex
 
@@ -12,6 +10,12 @@ from tui.cli.common import print_json, print_text, scoped
 from tui.cli.help_layout import QdCommand
 from tui.exit_codes import USAGE, Fail
 from tui.ops.scope import Scope, print_notice
+lazy from agent.mesh.admission.access_file import AccessFile
+lazy from agent.mesh.admission.rekey import replace_node_key, replace_shared_keys
+lazy from agent.system.home.host_home import deployed_home, enter_home, service_command
+lazy from agent.system.install.systemd_unit import CODE, HOME, NAME
+lazy from agent.system.runtime.event_log import wall_ms
+lazy from tui.model.user_input.did_you_mean import suggest
 
 logger = logging.getLogger(__name__)
 
@@ -33,11 +37,6 @@ def rekey(scope: Scope, node: str) -> None:
     Example:
       qd rekey gateway
     """
-    from agent.mesh.admission.access_file import AccessFile
-    from agent.mesh.admission.rekey import replace_node_key, replace_shared_keys
-    from agent.system.home.host_home import deployed_home, enter_home, service_command
-    from agent.system.runtime.event_log import wall_ms
-
     home = scope.home
     deployed = deployed_home()
     if deployed and home.root is None and all(name != node for _, name in _local_nodes(home)):
@@ -77,9 +76,6 @@ def rekey(scope: Scope, node: str) -> None:
 
 def _find_mesh(home: Home, node: str, selected_mesh: str | None) -> str:
     """Returns the mesh of the local node with this name. Raises a usage error unless exactly one node matches."""
-    from agent.system.install.systemd_unit import CODE, HOME, NAME
-    from tui.model.user_input.did_you_mean import suggest
-
     nodes = _local_nodes(home)
     meshes = sorted(mesh for mesh, name in nodes if name == node and selected_mesh in (None, mesh))
     if not meshes:

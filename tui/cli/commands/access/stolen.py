@@ -1,7 +1,5 @@
 """`--stolen` of `qd forget` and `qd operators revoke`: shows the plan, runs the lock-out, and lists what remains to do."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import aclosing
@@ -50,6 +48,7 @@ from tui.ops.theft_plan import (
     plan_theft,
 )
 from tui.prompts import ask_text
+lazy from tui.ops.prepare.lock_out import lock_out_confirmation, plan_lines
 
 logger = logging.getLogger(__name__)
 
@@ -252,15 +251,10 @@ async def _lock_out(
         next_steps=[],
         problems=problems,
     )
-    # `prepare` is imported late, because a script shouldn't wait for that package.
     if report["dry_run"]:
-        from tui.ops.prepare.lock_out import plan_lines
-
         _print_report(scope, report, [*plan_lines(plan, theft, mesh), "nothing was sent"])
         return OK
     if needs_confirmation(scope):
-        from tui.ops.prepare.lock_out import lock_out_confirmation
-
         require_yes(lock_out_confirmation(command, plan, theft, mesh))
 
     # Only an upgraded host passes the removals on to the hosts of both versions.

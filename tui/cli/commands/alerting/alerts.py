@@ -1,12 +1,9 @@
 """`qd alerts` and `qd ack`: list alerts, and acknowledge them."""
 
-from __future__ import annotations
-
 import logging
 import shutil
 import sys
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 import click
 
@@ -29,13 +26,16 @@ from tui.cli.send_op import reason_field, reason_option, report, send_op
 from tui.client.dial.reconnect import retry_on_lost_link
 from tui.exit_codes import FAILED, OK, USAGE, Fail
 from tui.ops.scope import Scope, print_notice
-
-if TYPE_CHECKING:
-    from agent.views.lists.alerts import AlertRow
-    from tui.client.client import Client
-    from tui.keys.signers import Fields
-    from tui.ops.op_result import OpResult
-    from tui.ops.sender import Target
+lazy from agent.views.drawing.spans import line_text
+lazy from agent.views.filters.locator import Locator
+lazy from agent.views.lists.alerts import VIEW, AlertRow
+lazy from tui.client.client import Client
+lazy from tui.keys.signers import Fields
+lazy from tui.model.alerting.alert_page import NO_DECISIONS, alert_page
+lazy from tui.ops.alert_rules import fetch_rules, rules_toml
+lazy from tui.ops.op_result import OpResult
+lazy from tui.ops.prepare import AlertOperation
+lazy from tui.ops.sender import Target, target_of
 
 logger = logging.getLogger(__name__)
 
@@ -82,9 +82,6 @@ def alerts(ctx: click.Context, scope: Scope, selection: RowSelection, name: str 
 
 @retry_on_lost_link
 async def _list_alerts(scope: Scope, selection: RowSelection) -> int:
-    from agent.views.filters.locator import Locator
-    from agent.views.lists.alerts import VIEW
-
     async with await scope.attach() as client:
         listing = await all_alerts(scope, client)
         if not listing.rows:
@@ -125,10 +122,6 @@ def show(scope: Scope, alert: str) -> int:
 
 @retry_on_lost_link
 async def _show(scope: Scope, text: str) -> int:
-    from agent.views.drawing.spans import line_text
-    from agent.views.lists.alerts import AlertRow
-    from tui.model.alerting.alert_page import NO_DECISIONS, alert_page
-
     async with await scope.attach() as client:
         row = await _explained_row(scope, client, text)
     alert = AlertRow(row, 0.0)
@@ -174,8 +167,6 @@ def _require_own_mesh(scope: Scope, client: Client, flag: str) -> None:
 
 @retry_on_lost_link
 async def _print_rules(scope: Scope) -> int:
-    from tui.ops.alert_rules import fetch_rules, rules_toml
-
     async with await scope.attach() as client:
         _require_own_mesh(scope, client, "--rules")
         report_omitted_meshes(scope, client.mesh)
@@ -252,8 +243,6 @@ async def _ack_defect(scope: Scope, subject: str, reason: Fields) -> int:
 
 
 async def _ack(scope: Scope, ids: Sequence[str], reason: Fields) -> int:
-    from tui.ops.prepare import AlertOperation
-
     async with await scope.attach() as client:
         rows = (await all_alerts(scope, client)).rows
         selected: dict[str, list[ListedAlert]] = {}
@@ -280,8 +269,6 @@ async def _ack(scope: Scope, ids: Sequence[str], reason: Fields) -> int:
 
 
 def alert_row(alert: ListedAlert) -> AlertRow:
-    from agent.views.lists.alerts import AlertRow
-
     return AlertRow(alert, 0.0)
 
 
@@ -335,8 +322,6 @@ async def committing_node(client: Client, mesh: str) -> Target:
 
     This is the connected agent if it belongs to `mesh`, and otherwise a running node of `mesh`, preferably a gateway.
     """
-    from tui.ops.sender import Target, target_of
-
     client = await client.closest_to(mesh)
     if mesh == client.mesh:
         return Target.agent(client)

@@ -1,7 +1,5 @@
 """`--since DATE` of `qd check` and `qd checks`: reads the period from the options, and builds the output."""
 
-from __future__ import annotations
-
 import time
 from datetime import date
 from typing import NamedTuple

@@ -1,9 +1,6 @@
 """`qd checks` and `qd check`: list, change and inspect the checks of the spec."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING
 
 import click
 
@@ -19,9 +16,22 @@ from tui.cli.mesh_choice import choose_mesh, mesh_choices
 from tui.cli.row_selection import ListArguments, RowSelection
 from tui.exit_codes import OK, USAGE, Fail, closest_match
 from tui.ops.scope import Scope, print_notice
-
-if TYPE_CHECKING:
-    from tui.model.spec.spec_edits import SpecEdit
+lazy from agent.views.drawing.spans import line_text
+lazy from tui.cli.commands.alerting.check_uptime import parse_range, uptime_output, with_period
+lazy from tui.cli.commands.spec.edit import apply_edit
+lazy from tui.cli.text_table import PAGE_CELLS
+lazy from tui.model.alerting.check_page import check_page
+lazy from tui.model.alerting.uptime_report import start_ms
+lazy from tui.model.spec.check_entries import Entry
+lazy from tui.model.spec.spec_edits import (
+    AddChecks,
+    RemoveCheck,
+    SetCheckEnabled,
+    SpecEdit,
+    parse_check,
+    split_url_keys,
+    with_stored_keys,
+)
 
 
 class ChecksGroup(ListGroup):
@@ -66,9 +76,6 @@ def checks(scope: Scope, selection: RowSelection, first_day: str | None, until: 
     """
     if click.get_current_context().invoked_subcommand is not None:
         return OK
-    from tui.cli.commands.alerting.check_uptime import parse_range, with_period
-    from tui.model.alerting.uptime_report import start_ms
-
     nodes = selection.hosts
     days = parse_range(first_day, until)
     period = {} if days is None else {"since_ms": days.since_ms, "at_ms": start_ms(days.last_day)}
@@ -113,9 +120,6 @@ def add(scope: Scope, name: str, url: str, contains: str | None, every: str | No
     Example:
       qd checks add shop https://shop.example.org
     """
-    from tui.model.spec.check_entries import Entry
-    from tui.model.spec.spec_edits import AddChecks, parse_check, split_url_keys, with_stored_keys
-
     keys = {"url": url, "contains": contains, "every": every, "on": on}
     entry = Entry(name, {key: value for key, value in keys.items() if value is not None})
     parse_check(entry)
@@ -138,8 +142,6 @@ def remove(scope: Scope, name: str) -> int:
     Example:
       qd checks remove shop
     """
-    from tui.model.spec.spec_edits import RemoveCheck
-
     return _edit_spec(scope, "checks remove", RemoveCheck(name))
 
 
@@ -153,8 +155,6 @@ def pause(scope: Scope, name: str) -> int:
     Example:
       qd checks pause shop
     """
-    from tui.model.spec.spec_edits import SetCheckEnabled
-
     return _edit_spec(scope, "checks pause", SetCheckEnabled(name, enabled=False))
 
 
@@ -168,14 +168,10 @@ def resume(scope: Scope, name: str) -> int:
     Example:
       qd checks resume shop
     """
-    from tui.model.spec.spec_edits import SetCheckEnabled
-
     return _edit_spec(scope, "checks resume", SetCheckEnabled(name, enabled=True))
 
 
 def _edit_spec(scope: Scope, command: str, change: SpecEdit, secrets: Mapping[str, bytes] = {}) -> int:
-    from tui.cli.commands.spec.edit import apply_edit
-
     return run_async(apply_edit(choose_mesh(scope), command, change, secrets))
 
 
@@ -192,11 +188,6 @@ def check(scope: Scope, name: str, first_day: str | None, until: str | None) -> 
       qd check shop
       qd check shop --since 2026-01-01 --until 2026-01-31
     """
-    from agent.views.drawing.spans import line_text
-    from tui.cli.commands.alerting.check_uptime import parse_range, uptime_output
-    from tui.cli.text_table import PAGE_CELLS
-    from tui.model.alerting.check_page import check_page
-
     days = parse_range(first_day, until)
     listing = run_async(read_list(scope, CHECKS, name=name, since_ms=days.since_ms if days else None))
     if not listing.rows:

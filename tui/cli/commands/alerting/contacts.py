@@ -1,12 +1,9 @@
 """`qd contacts`: the URLs to which a mesh sends its alerts."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 import click
 import msgspec
@@ -39,10 +36,10 @@ from tui.cli.row_selection import ListArguments, RowSelection, whole_mesh
 from tui.exit_codes import FAILED, OK, USAGE, Fail, as_usage_error, error_line
 from tui.ops.contacts import TEST_TIMEOUT_S, removal_warnings, send_test, service_of
 from tui.ops.scope import Scope, print_notice
-
-if TYPE_CHECKING:
-    from tui.client.client import Client
-    from tui.keys.signers import Fields
+lazy from tui.client.client import Client
+lazy from tui.keys.signers import Fields
+lazy from tui.ops.alert_rules import missed_alerts
+lazy from tui.ops.store_value import store_value
 
 logger = logging.getLogger(__name__)
 
@@ -164,9 +161,6 @@ def _ping_interval_ms(text: str) -> int:
 
 
 async def _add(scope: Scope, fields: Fields, url: str, purpose: str) -> int:
-    from tui.ops.alert_rules import missed_alerts
-    from tui.ops.store_value import store_value
-
     name = str(fields["name"])
     async with await connect_to_mesh(scope) as client:
         result = await store_value(

@@ -1,7 +1,5 @@
 """`qd heartbeat`: runs a scheduled job, and reports its result to the mesh."""
 
-from __future__ import annotations
-
 import logging
 import os
 import time

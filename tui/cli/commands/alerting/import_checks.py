@@ -1,13 +1,10 @@
 """`qd import`: converts the monitors of another tool to checks, and optionally stores their secrets."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
 import click
@@ -23,13 +20,20 @@ from tui.cli.mesh_client import connect_to_mesh
 from tui.cli.send_op import print_failure
 from tui.exit_codes import FAILED, OK, USAGE, Fail, as_usage_error
 from tui.ops.scope import Scope, print_notice
-
-if TYPE_CHECKING:
-    from agent.spec.spec_file import CheckSpec
-    from tui.client.client import Client
-    from tui.model.importing.conversion import Secret
-    from tui.model.importing.monitor import Source
-    from tui.model.importing.targets import MeshTargets
+lazy from agent.protocol.lists.services import SERVICES
+lazy from agent.spec.spec_file import CheckSpec
+lazy from agent.text.textfiles import decode_text
+lazy from tui.client.client import Client
+lazy from tui.client.kuma_database import MAGIC, read_kuma_database
+lazy from tui.model.importing.conversion import NO_MESH, Secret, convert
+lazy from tui.model.importing.documents import ACCEPTED_FORMATS, JSON_MAX_BYTES, read_document
+lazy from tui.model.importing.kuma import read_database
+lazy from tui.model.importing.monitor import Source
+lazy from tui.model.importing.targets import MeshTargets
+lazy from tui.model.importing.variables import ENV_FILE_MAX_BYTES, parse_env_file
+lazy from tui.model.spec.check_entries import for_mesh
+lazy from tui.ops.apply_spec import find_target, read_current
+lazy from tui.ops.store_value import store_value
 
 logger = logging.getLogger(__name__)
 
@@ -63,9 +67,6 @@ def import_(scope: Scope, file: str, store_secrets: bool, env_files: tuple[str, 
     Example:
       qd import kuma.db --store-secrets
     """
-    from tui.model.importing.conversion import convert
-    from tui.model.spec.check_entries import for_mesh
-
     source = _read_source(file, _environment(env_files))
     scope = choose_mesh(scope)
     active_checks, targets = run_async(_read_mesh(scope))
@@ -103,11 +104,6 @@ def import_(scope: Scope, file: str, store_secrets: bool, env_files: tuple[str, 
 
 
 def _read_source(file: str, environment: Mapping[str, str]) -> Source:
-    from agent.text.textfiles import decode_text
-    from tui.client.kuma_database import MAGIC, read_kuma_database
-    from tui.model.importing.documents import ACCEPTED_FORMATS, JSON_MAX_BYTES, read_document
-    from tui.model.importing.kuma import read_database
-
     try:
         database = None if file == STDIN else read_kuma_database(Path(file).expanduser())
         if database:
@@ -129,8 +125,6 @@ def _read_source(file: str, environment: Mapping[str, str]) -> Source:
 
 def _environment(env_files: Sequence[str]) -> dict[str, str]:
     """Returns this process's environment variables, overridden by those in each of `env_files`."""
-    from tui.model.importing.variables import ENV_FILE_MAX_BYTES, parse_env_file
-
     environment = dict(os.environ)
     for file in env_files:
         text = read_text(file, ENV_FILE_MAX_BYTES, "file", "; specify a file of NAME=VALUE lines")
@@ -141,9 +135,6 @@ def _environment(env_files: Sequence[str]) -> dict[str, str]:
 
 async def _read_mesh(scope: Scope) -> tuple[Sequence[CheckSpec], MeshTargets]:
     """Returns the checks of the active spec, and the mesh's hosts and containers. Both are empty without a mesh."""
-    from tui.model.importing.conversion import NO_MESH
-    from tui.ops.apply_spec import find_target, read_current
-
     spec = None
     targets = NO_MESH
     try:
@@ -164,9 +155,6 @@ async def _read_mesh(scope: Scope) -> tuple[Sequence[CheckSpec], MeshTargets]:
 
 
 async def _read_targets(client: Client) -> MeshTargets:
-    from agent.protocol.lists.services import SERVICES
-    from tui.model.importing.targets import MeshTargets
-
     addresses = {}
     for node in await client.nodes(client.mesh):
         address = urlsplit(f"//{node.addr or ''}").hostname
@@ -179,8 +167,6 @@ async def _read_targets(client: Client) -> MeshTargets:
 
 async def _store_secrets(scope: Scope, secrets: Sequence[Secret]) -> int:
     """Stores the secrets that the mesh lacks, and stops at the first failure. Returns the exit status."""
-    from tui.ops.store_value import store_value
-
     async with await connect_to_mesh(scope) as client:
         existing = {row.name for row in (await client.fetch(SECRETS, Query(mesh=client.mesh))).rows}
         for secret in secrets:

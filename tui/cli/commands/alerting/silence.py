@@ -1,11 +1,9 @@
 """`qd silence`: mutes alerts for a while."""
 
-from __future__ import annotations
-
 import logging
 import re
 import time
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -31,12 +29,27 @@ from tui.cli.send_op import reason_field, reason_option, report, send_op
 from tui.cli.targets import EVERY_HOST, means_all_hosts, other_meshes_hint
 from tui.exit_codes import USAGE, Fail, as_usage_error
 from tui.ops.scope import Scope, print_notice
-
-if TYPE_CHECKING:
-    from agent.views.filters.locator import Locator
-    from tui.client.client import Client
-    from tui.keys.signers import Fields
-    from tui.ops.sender import TargetResolver
+lazy from agent.alerts.silence.alert_silence import alert_locator
+lazy from agent.alerts.silence.silence_matcher import search_words
+lazy from agent.spec.alert_rules import VIEWS as ALERT_VIEWS
+lazy from agent.spec.alert_rules import with_view
+lazy from agent.spec.builtin_alerts import BUILTIN
+lazy from agent.text.formatting import age, minute
+lazy from agent.text.quantities import duration_ms
+lazy from agent.views.filters.host_terms import host_filter
+lazy from agent.views.filters.locator import Locator
+lazy from agent.views.registry import VIEWS, LocatorError, parse_locator
+lazy from tui.client.all_nodes import list_all_nodes
+lazy from tui.client.client import Client
+lazy from tui.keys.signers import Fields
+lazy from tui.model.ops.service_ref import parse_service_ref
+lazy from tui.model.user_input.time_input import parse_start_ms
+lazy from tui.ops.alert_rules import fetch_rules
+lazy from tui.ops.containers import plain_service_name
+lazy from tui.ops.one_version import require_upgraded
+lazy from tui.ops.prepare import AlertOperation, MeshOperation, SilenceOperation
+lazy from tui.ops.prepare.alerts import start_fields
+lazy from tui.ops.sender import TargetResolver
 
 logger = logging.getLogger(__name__)
 
@@ -73,9 +86,6 @@ def silence(
       qd silence --for 2h fleet tag.rack=3
       qd silence --from 02:00 --for 2h db-1
     """
-    from agent.text.quantities import duration_ms
-    from tui.model.user_input.time_input import parse_start_ms
-
     with as_usage_error(f"silence: --for {lasting}"):
         for_ms = duration_ms(lasting)
     with as_usage_error(f"silence: --from {start}"):
@@ -87,16 +97,13 @@ def silence(
 
 def _parse_silence_locator(text: str) -> Locator:
     """Parses the filter argument of `qd silence`. Raises a usage error if it is invalid or names a view without alerts."""
-    from agent.spec.alert_rules import VIEWS, with_view
-    from agent.views.registry import LocatorError, parse_locator
-
     try:
         locator = parse_locator(with_view(text))
     except LocatorError as error:
         raise Fail(
             USAGE, f"silence {text!r}: {error.text}, at character {error.pos + 1}; see `qd view --help`"
         ) from error
-    if locator.view not in (*VIEWS, "alerts"):
+    if locator.view not in (*ALERT_VIEWS, "alerts"):
         raise Fail(
             USAGE,
             f"silence {text!r}: alerts don't apply to {locator.view}; use a filter for fleet, daemons "
@@ -106,11 +113,6 @@ def _parse_silence_locator(text: str) -> Locator:
 
 
 async def _silence(scope: Scope, text: str, from_ms: float | None, for_ms: int, reason: Fields) -> int:
-    from agent.text.formatting import age, minute
-    from tui.ops.one_version import require_upgraded
-    from tui.ops.prepare import AlertOperation, MeshOperation, SilenceOperation
-    from tui.ops.prepare.alerts import start_fields
-
     _parse_silence_locator(text)
     ends_silence = not for_ms
     async with scope.resolver() as resolver:
@@ -151,9 +153,6 @@ async def _as_filter(scope: Scope, resolver: TargetResolver, text: str, *, start
     if text == ALL_HOSTS and await means_all_hosts(resolver, "silence", scope.mesh, acts=True):
         return f"fleet {EVERY_HOST}"
     if re.fullmatch(r"[\w.-]+/[\w@:+./-]+", text):
-        from tui.model.ops.service_ref import parse_service_ref
-        from tui.ops.containers import plain_service_name
-
         reference = parse_service_ref(text)
         host = await resolver.resolve(reference.node)
         name = await plain_service_name(host.client, host.id, reference.name)
@@ -193,8 +192,6 @@ def _announce_alert_silence(alert: ListedAlert, *, ends_silence: bool) -> str:
 
     With `ends_silence`, that is the silence which currently mutes the alert, and which may also cover other alerts.
     """
-    from agent.alerts.silence.alert_silence import alert_locator
-
     target = alert_locator(alert.id, alert.name, str(alert.subject))
     notice = f"silence: {alert.name}: {alert.subject}"
     if ends_silence:
@@ -206,8 +203,6 @@ def _announce_alert_silence(alert: ListedAlert, *, ends_silence: bool) -> str:
 
 async def _mesh_of_host(scope: Scope, client: Client, name: str) -> str | None:
     """Returns the mesh that has a host with exactly this name, preferring the default mesh; None if none has."""
-    from tui.client.all_nodes import list_all_nodes
-
     choices = mesh_choices(scope)
     if not choices:
         return None
@@ -252,10 +247,6 @@ async def _review_filter(scope: Scope, client: Client, mesh: str, text: str, loc
 
     A condition that can come true later, such as `state:dead`, needn't match now.
     """
-    from agent.views.filters.host_terms import host_filter
-    from agent.views.filters.locator import Locator
-    from agent.views.registry import VIEWS
-
     nothing = f"silence {text}: selects nothing in mesh {mesh}"
     view = VIEWS[str(locator.view)]
     hosts = host_filter(locator, view.new_table().schema)
@@ -275,9 +266,6 @@ async def _review_filter(scope: Scope, client: Client, mesh: str, text: str, loc
 
 async def _named_things(client: Client, mesh: str, view: str) -> Listing[Any] | None:
     """Returns all checks, services or alert rules of a mesh, as rows of `view`. None if they aren't known."""
-    from agent.spec.builtin_alerts import BUILTIN
-    from tui.ops.alert_rules import fetch_rules
-
     if view == "checks":
         return await client.fetch(CHECKS, Query(mesh=mesh))
     if view == "daemons":
@@ -291,9 +279,6 @@ async def _named_things(client: Client, mesh: str, view: str) -> Listing[Any] | 
 
 async def _describe_selection(scope: Scope, client: Client, mesh: str, text: str, locator: Locator) -> str:
     """Returns a phrase that names the hosts and alerts that a silence's filter matches; empty if there are none."""
-    from agent.alerts.silence.silence_matcher import search_words
-    from agent.views.registry import VIEWS
-
     nodes = await _matching_node_names(client, mesh, locator)
     words = search_words(text)
     if words is None:
@@ -316,9 +301,6 @@ async def _describe_selection(scope: Scope, client: Client, mesh: str, text: str
 
 async def _matching_node_names(client: Client, mesh: str, locator: Locator) -> str:
     """Returns the shortened list of names of the nodes that the filter `locator` matches, or "" if there are none."""
-    from agent.views.registry import VIEWS
-    from tui.client.all_nodes import list_all_nodes
-
     rows = await list_all_nodes(client, mesh)
     names = [row.name for row in VIEWS["fleet"].select_rows(rows, locator)]
     return some_names(names)

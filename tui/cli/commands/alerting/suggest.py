@@ -1,7 +1,5 @@
 """`qd suggest`: proposes checks for the listening ports of hosts."""
 
-from __future__ import annotations
-
 import click
 
 from agent.protocol.lists.suggestions import SUGGESTIONS
@@ -16,6 +14,7 @@ from tui.exit_codes import USAGE, Fail
 from tui.model.spec.check_entries import for_mesh, spec_text
 from tui.model.spec.suggested_checks import suggested_entries
 from tui.ops.scope import Scope, print_notice
+lazy from tui.ops.apply_spec import find_target, read_current
 
 
 @click.command(cls=QdCommand)
@@ -62,8 +61,6 @@ async def _suggest(scope: Scope, nodes: tuple[str, ...]) -> int:
 
 
 async def _active_check_names(scope: Scope, mesh: str) -> list[str]:
-    from tui.ops.apply_spec import find_target, read_current
-
     async with await connect_to_mesh(scope, mesh) as client:
         current = await read_current(await find_target(client, (), mesh), scope.timeout_s)
     if current.spec is None:

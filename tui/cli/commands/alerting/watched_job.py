@@ -6,8 +6,6 @@ the job even if the job leaves a background process that still writes.
 This module keeps its imports minimal, because it must run the job even if the rest of `qd` is damaged.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl

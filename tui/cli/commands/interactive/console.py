@@ -1,6 +1,6 @@
 """`qd` and `qd console`: connect to an agent or start a console node, and run the full-screen console."""
 
-from __future__ import annotations
+from __future__ import annotations  # noqa: TID251
 
 import asyncio
 import base64
@@ -11,12 +11,11 @@ import os
 import shlex
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
+import msgspec
 
 from agent.system.files.folder_owner import is_agent_user
 from agent.system.home import write_private
@@ -28,14 +27,26 @@ from tui.cli.help_layout import QdCommand
 from tui.exit_codes import USAGE, Fail
 from tui.ops.op_result import OpResult
 from tui.ops.scope import Scope, print_notice
-
-if TYPE_CHECKING:
-    from agent.protocol.lists.nodes import ListedNode
-    from agent.system.home import Home
-    from tui.client.client import Client
-    from tui.client.session import Connect
-    from tui.console.options import ConsoleOptions
-    from tui.keys.signers import Signer
+lazy from agent.protocol.lists.nodes import ListedNode
+lazy from agent.protocol.settings.config import custom_commands, read_section
+lazy from agent.system.home import Home
+lazy from tui.cli.commands.interactive.plain import run_plain_console
+lazy from tui.cli.commands.interactive.splash import Splash
+lazy from tui.client.attach import attach
+lazy from tui.client.client import Client
+lazy from tui.client.dial.host_agent import can_access_host_agent
+lazy from tui.client.local.console_source import ConsoleSource
+lazy from tui.client.local.spawner import Spawner
+lazy from tui.client.meshes.attach_meshes import as_multi_mesh
+lazy from tui.client.meshes.mesh_dialer import MeshDialer
+lazy from tui.client.session import Connect
+lazy from tui.client.shells.host_shell import shell_command
+lazy from tui.console.app import QuarterdeckApp
+lazy from tui.console.options import ConsoleOptions
+lazy from tui.keys.known_hosts import KnownHosts
+lazy from tui.keys.signers import Signer, allowed_roles, find_signer
+lazy from tui.ops.sender import OpSender
+lazy from tui.ops.spec_files import drafts_folder
 
 logger = logging.getLogger(__name__)
 
@@ -69,12 +80,8 @@ def console(scope: Scope, view: tuple[str, ...]) -> int:
     """
     locator = " ".join(view)
     if not scope.json and (scope.options["plain"] or os.environ.get("TERM") == "dumb"):
-        from tui.cli.commands.interactive.plain import run_plain_console
-
         return run_plain_console(scope, locator)
     if scope.json or not (is_terminal(sys.stdin) and is_terminal(sys.stdout)):
-        from tui.keys.known_hosts import KnownHosts
-
         alternative = f"`qd view {shlex.quote(locator)}`" if view else "`qd status`, `qd nodes` or `qd view`"
         if not (scope.via or scope.home.meshes() or KnownHosts(scope.home).meshes()):
             alternative += f"; there is no mesh yet, so first {DEPLOY_HINT}"
@@ -92,8 +99,6 @@ def _run_on_local_meshes(scope: Scope, locator: str) -> int:
 
     If there are none, connects to the agent deployed on this host if possible, or else offers first-time setup.
     """
-    from tui.client.local.console_source import ConsoleSource
-    from tui.keys.known_hosts import KnownHosts
 
     async def main(source: ConsoleSource) -> int:
         try:
@@ -104,8 +109,6 @@ def _run_on_local_meshes(scope: Scope, locator: str) -> int:
     known_meshes = sorted(KnownHosts(scope.home).meshes(), key=lambda mesh: mesh != scope.mesh)
     joined_meshes = [scope.mesh] if scope.mesh in known_meshes else meshes_to_join(scope.home, scope.mesh)
     if not joined_meshes and not known_meshes:
-        from tui.client.dial.host_agent import can_access_host_agent
-
         if can_access_host_agent():
             logger.debug("this home has no mesh; attaching to the host's agent")
             return run_console(_run_attached(scope, locator))
@@ -118,8 +121,6 @@ def _run_on_local_meshes(scope: Scope, locator: str) -> int:
 
 
 async def _run_attached(scope: Scope, locator: str) -> int:
-    from tui.cli.commands.interactive.splash import Splash
-
     notices: list[str] = []
     try:
         # The splash screen would hide the passphrase prompt.
@@ -131,8 +132,6 @@ async def _run_attached(scope: Scope, locator: str) -> int:
 
 
 async def _attach_and_run(scope: Scope, locator: str, on_notice: Callable[[str], None]) -> int:
-    from tui.client.attach import attach
-
     connect_to_agent = partial(
         attach, scope.home, scope.via, scope.mesh, scope.operator_key, host=scope.options["attach"]
     )
@@ -159,20 +158,11 @@ async def run_app(
 
     The screen opens without waiting for a connection. `customize` can replace the options before the start.
     """
-    from agent.protocol.settings.config import custom_commands, read_section
-
     settings = read_section("console", scope.home.config)
     signer = LazySigner(scope.home, scope.operator_key)
     await signer.unlock()
 
-    from tui.cli.commands.interactive.splash import Splash
-
     with Splash(), _deferred_garbage_collection():
-        from tui.client.local.spawner import Spawner
-        from tui.console.app import QuarterdeckApp
-        from tui.console.options import ConsoleOptions
-        from tui.ops.spec_files import drafts_folder
-
         options = ConsoleOptions(
             locator=locator,
             mesh=scope.mesh,
@@ -236,23 +226,17 @@ def _verbose_log_in_file(path: Path) -> Iterator[None]:
 
 async def _connect_across(scope: Scope, connect: Connect) -> Client:
     """Returns the console's client, which also connects to each discovered mesh that accepts the operator's key."""
-    from tui.client.meshes.attach_meshes import as_multi_mesh
-    from tui.client.meshes.mesh_dialer import MeshDialer
-
     client = as_multi_mesh(await connect(), MeshDialer(scope.home, scope.operator_key))
     client.follows_directory = True
     return client
 
 
 async def _shell_command(scope: Scope, client: Client, row: ListedNode, argv: Sequence[str]) -> list[str]:
-    # Imported late, because the first paint must not wait for the SSH library.
-    from tui.client.shells.host_shell import shell_command
 
     return await shell_command(scope.home, scope.operator_key, client, row, argv)
 
 
-@dataclass
-class LazySigner:
+class LazySigner(msgspec.Struct):
     """Loads the operator's key on first use, so that loading the key doesn't delay the console's start."""
 
     home: Home
@@ -273,20 +257,14 @@ class LazySigner:
         on_stage: Callable[[str], None],
     ) -> OpResult:
         """Signs and sends an op, and waits for its final result."""
-        from tui.ops.sender import OpSender
-
         return await OpSender(client, await self.find()).act(verb, target, args, on_stage=on_stage)
 
     async def rights(self, client: Client, target: str) -> tuple[str, str] | None:
         """Returns the key's (role on the target node, role in that node's mesh), or None if the roles are unknown."""
-        from tui.keys.signers import allowed_roles
-
         return await allowed_roles(await self.find(), client, target)
 
     async def find(self) -> Signer:
         """Returns the signer, loading it on the first call. Raises QuarterdeckError if no key is available."""
-        from tui.keys.signers import find_signer
-
         if self._signer is None:
             self._signer = await find_signer(self.home, self.operator_key)
         return self._signer

@@ -4,8 +4,6 @@ asyncio reads every ready socket in one iteration, and a key press needs several
 meshes send their metrics at once, each of those iterations would decode thousands of rows.
 """
 
-from __future__ import annotations
-
 import asyncio
 import selectors
 import time

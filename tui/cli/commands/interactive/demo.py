@@ -1,7 +1,5 @@
 """`qd demo`: starts a fleet of real agents on this machine, and opens the console on it, runs headless, or tests it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -10,7 +8,7 @@ import signal
 import sys
 from collections.abc import AsyncIterator, Awaitable, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -18,15 +16,26 @@ from agent.system.runtime.signals import EXIT_SIGNALS, install_handlers
 from tui.cli.common import is_terminal, print_json, print_json_line, print_text
 from tui.exit_codes import FAILED, OK, STALE, USAGE, Fail
 from tui.ops.scope import Scope, print_notice
-
-if TYPE_CHECKING:
-    from agent.protocol.lists.nodes import ListedNode
-    from tui.client.client import Client
-    from tui.console.options import ConsoleOptions
-    from tui.demo.demo_fleet import Fleet
-    from tui.demo.faults import Faults
-    from tui.demo.scenarios import Finding
-    from tui.demo.tour import Tour
+lazy from agent.protocol.lists.nodes import ListedNode
+lazy from agent.system.linux import require_linux
+lazy from agent.text.formatting import elapsed
+lazy from tui.cli.commands.interactive.console import run_app
+lazy from tui.cli.text_table import table
+lazy from tui.client.attach import attach
+lazy from tui.client.client import Client
+lazy from tui.client.dial.connect import attach_entry
+lazy from tui.client.local.console_node import ConsoleNode
+lazy from tui.client.local.spawner import Spawner, slot_in_home
+lazy from tui.console.options import ConsoleOptions
+lazy from tui.demo.activity import DemoActivity
+lazy from tui.demo.demo_fleet import ISOLATED, SIMULATED, Fleet, StaleFleet
+lazy from tui.demo.faults import Faults
+lazy from tui.demo.fleet_plan import DEFAULT_FLEET, parse_plan
+lazy from tui.demo.network_cuts import CutFilter
+lazy from tui.demo.sample_shell import shell_argv
+lazy from tui.demo.scenarios import Finding, run_scenarios
+lazy from tui.demo.tour import STEPS, Tour
+lazy from tui.keys.signers import find_signer
 
 logger = logging.getLogger(__name__)
 
@@ -81,10 +90,6 @@ def command(
     Example:
       qd demo
     """
-    from agent.system.linux import require_linux
-    from tui.demo.demo_fleet import ISOLATED, SIMULATED, Fleet, StaleFleet
-    from tui.demo.fleet_plan import DEFAULT_FLEET, parse_plan
-
     require_linux("demo")
     has_console = not (headless or check)
     if showcase and (plan or check):
@@ -133,9 +138,6 @@ def _print_progress(line: str) -> None:
 @contextlib.asynccontextmanager
 async def _faults(fleet: Fleet) -> AsyncIterator[Faults]:
     """Yields the demo's fault injector. Clears all faults after the block, so that the agents can shut down cleanly."""
-    from tui.demo.faults import Faults
-    from tui.demo.network_cuts import CutFilter
-
     console_filter = CutFilter(fleet.home, fleet.console_mesh)
     console_filter.install()
     faults = Faults(fleet.home, console_filter)
@@ -151,10 +153,6 @@ async def _activity(fleet: Fleet, is_showcase: bool, faults: Faults) -> AsyncIte
 
     The tour receives the notifications that they cause.
     """
-    from tui.demo.activity import DemoActivity
-    from tui.demo.tour import STEPS, Tour
-    from tui.keys.signers import find_signer
-
     tour = Tour(fleet.build, len(fleet.nodes), STEPS if is_showcase else (), faults)
     if not is_showcase:
         yield tour
@@ -222,10 +220,6 @@ async def _run_headless(fleet: Fleet, shutdown: ShutdownSignal, as_json: bool, f
 
 
 async def _run_self_test(fleet: Fleet, shutdown: ShutdownSignal, as_json: bool) -> int:
-    from agent.text.formatting import elapsed
-    from tui.cli.text_table import table
-    from tui.demo.scenarios import run_scenarios
-
     findings: list[Finding] = []
 
     async def collect_findings() -> None:
@@ -249,14 +243,6 @@ async def _run_self_test(fleet: Fleet, shutdown: ShutdownSignal, as_json: bool) 
 
 async def _run_console(fleet: Fleet, shutdown: ShutdownSignal, for_s: float | None, tour: Tour) -> int:
     """Runs the console on the fleet's console node, or on a new one."""
-    from tui.cli.commands.interactive.console import run_app
-    from tui.client.attach import attach
-    from tui.client.dial.connect import attach_entry
-    from tui.client.local.console_node import ConsoleNode
-    from tui.client.local.spawner import Spawner, slot_in_home
-    from tui.demo.demo_fleet import SIMULATED
-    from tui.demo.sample_shell import shell_argv
-
     # Nodes that the console starts belong to the demo, too.
     os.environ |= {"QD_BIND": "127.0.0.1", "QD_NO_MDNS": "1", "QD_MACHINE": SIMULATED}
     scope = Scope(fleet.home, options={"attach": None, "read_only": False})

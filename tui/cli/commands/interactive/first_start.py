@@ -1,20 +1,17 @@
 """Selects the meshes that a console joins, and offers first-time setup if this machine has no mesh."""
 
-from __future__ import annotations
-
 import pkgutil
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 import click
 
 from tui.exit_codes import USAGE, Fail
 from tui.ops.scope import Scope, print_notice
 from tui.prompts import ask_text
-
-if TYPE_CHECKING:
-    from agent.system.home import Home
-
+lazy from agent.mesh.admission.bootstrap import create_mesh
+lazy from agent.system.home import Home
+lazy from agent.system.home.other_agents import other_agents
+lazy from tui.cli.commands.access.invite import join_with_token
 
 DEPLOY_HINT = "run `qd deploy USER@HOST --mesh NAME`"
 
@@ -40,8 +37,6 @@ def meshes_to_join(home: Home, wanted: str | None) -> list[str]:
 
 def first_start(home: Home, open_console: Callable[[Scope], int]) -> int:
     """Prompts a new user to create a mesh, join one or try the demo, and then opens the console."""
-    from agent.system.home.other_agents import other_agents
-
     print_notice(f"There is no mesh in {home.config} yet.")
     print_notice(f"To monitor your servers, quit and {DEPLOY_HINT}.")
     reachable = [other for other in other_agents(home) if other.options]
@@ -62,11 +57,7 @@ def first_start(home: Home, open_console: Callable[[Scope], int]) -> int:
         return int(demo.main([], "qd demo", standalone_mode=False))
     scope = Scope(home, options={"attach": None, "read_only": False})
     if choice == "j":
-        from tui.cli.commands.access.invite import join_with_token
-
         join_with_token(scope, ask_text("token"))
     else:
-        from agent.mesh.admission.bootstrap import create_mesh
-
         create_mesh(home, ask_text("name of the new mesh", default="home"))
     return open_console(scope)

@@ -3,8 +3,6 @@
 Nothing moves or is overwritten, and nothing is printed unless the user asks.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -15,7 +13,7 @@ import time
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, TextIO, cast
+from typing import Any, TextIO, cast
 
 from discovery.error_log import log_error
 from discovery.errors import QuarterdeckError
@@ -25,12 +23,17 @@ from tui.cli.common import is_terminal, print_text
 from tui.cli.program import COMMANDS, is_locator, load_command
 from tui.exit_codes import OK, USAGE, error_line, status_of, text_of
 from tui.ops.scope import Scope, print_notice
-
-if TYPE_CHECKING:
-    from agent.protocol.lists.list_spec import AnyRow
-    from agent.views.filters.locator import Locator
-    from agent.views.registry import AnyView
-    from tui.client.local.console_node import ConsoleNode
+lazy from agent.protocol.lists.list_spec import AnyRow
+lazy from agent.views.drawing.plain_text import describe_meshes, row_sentence, spoken_lines
+lazy from agent.views.filters.locator import Locator
+lazy from agent.views.registry import AnyView
+lazy from agent.views.status.overview import without_lasting_notes
+lazy from tui.cli.commands.interactive.first_start import first_start, meshes_to_join
+lazy from tui.cli.commands.monitor.status import problem_sentence, read_status
+lazy from tui.cli.program import main as qd
+lazy from tui.cli.text_table import SPOKEN
+lazy from tui.client.local.console_node import ConsoleNode, can_join, start_console_nodes, stop_console_nodes
+lazy from tui.keys.known_hosts import KnownHosts
 
 logger = logging.getLogger(__name__)
 
@@ -43,7 +46,7 @@ Or type a qd command: node NAME, alerts show ID, logs NODE/NAME, logs for all pr
 Press Enter alone for a summary. Type more for the rest of long output, help for this text, quit to leave."""
 PAGE_ROWS = 30
 """Number of rows that are printed before the user has to type `more`."""
-Command = Callable[[list[str]], int]
+type Command = Callable[[list[str]], int]
 """Runs one command of `qd` and returns its exit status."""
 
 
@@ -61,11 +64,6 @@ def run_plain_console(scope: Scope, first_line: str) -> int:
 
     If there is no agent to connect to, starts console nodes for the duration of the session.
     """
-    from tui.cli.commands.interactive.first_start import first_start, meshes_to_join
-    from tui.cli.program import main as qd
-    from tui.client.local.console_node import can_join, start_console_nodes, stop_console_nodes
-    from tui.keys.known_hosts import KnownHosts
-
     scope = replace(scope, via=scope.via or scope.options["attach"])
     # Each command parses its options again, so the environment makes them all use the same agent.
     for name in ("via", "mesh", "operator_key"):
@@ -105,8 +103,6 @@ class SpokenOutput:
         self._partial_line = ""
 
     def write(self, text: str) -> int:
-        from agent.views.drawing.plain_text import spoken_lines
-
         *lines, self._partial_line = (self._partial_line + text).split("\n")
         self._stream.write("".join(f"{line}\n" for line in spoken_lines(lines)))
         return len(text)
@@ -128,8 +124,6 @@ class RowPager:
 
     def begin(self, spec: AnyView, documents: list[AnyRow], locator: Locator, me: str) -> str:
         """Loads the rows of a view, and returns the first page. Events and logs start with the newest by default."""
-        from agent.views.drawing.plain_text import row_sentence
-
         items = spec.select_rows(documents, locator)
         if spec.name in ("events", "logs") and not locator.sort:
             items.reverse()
@@ -198,8 +192,6 @@ def _handle_line(scope: Scope, text: str, command: Command, pager: RowPager) -> 
 
 def _run_command(command: Command, argv: list[str]) -> None:
     """Runs a `qd` command with its output adapted for screen readers. Limits `logs` without options to one page."""
-    from tui.cli.text_table import SPOKEN
-
     if argv[0] == "logs" and not any(arg.startswith("-") for arg in argv):
         argv = [*argv, "--limit", str(PAGE_ROWS)]
     output = SpokenOutput(sys.stdout)
@@ -230,10 +222,6 @@ def _is_command_call(argv: list[str]) -> bool:
 
 async def _print_summary(scope: Scope) -> None:
     """Prints the node counts of each mesh, and then all problems, worst first."""
-    from agent.views.drawing.plain_text import describe_meshes
-    from agent.views.status.overview import without_lasting_notes
-    from tui.cli.commands.monitor.status import problem_sentence, read_status
-
     status = await read_status(scope)
     problems = list(map(problem_sentence, without_lasting_notes(status.problems, status.fleet.rows.values())))
     firing = status.fleet.firing

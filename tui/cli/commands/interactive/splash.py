@@ -1,7 +1,5 @@
 """Draws the first lines of the console while its libraries still load."""
 
-from __future__ import annotations
-
 import shutil
 import sys
 from types import TracebackType

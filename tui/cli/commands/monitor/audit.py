@@ -1,10 +1,7 @@
 """`qd audit`: the signed commands of a mesh."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 
@@ -18,10 +15,13 @@ from tui.cli.mesh_choice import is_for_script, mesh_choices, report_omitted_mesh
 from tui.cli.row_selection import ListArguments, RowSelection
 from tui.client.dial.reconnect import retry_on_lost_link
 from tui.ops.scope import Scope, print_notice, require_mesh
-
-if TYPE_CHECKING:
-    from agent.protocol.api.audit import AuditRecord
-    from tui.client.client import Client
+lazy from agent.chain.admin.audit_rows import COLUMNS, export
+lazy from agent.protocol.api.audit import AuditRecord
+lazy from agent.text.formatting import UNKNOWN, date
+lazy from agent.views.lists.audit import AuditRow, json_status, with_names
+lazy from tui.cli.text_table import table
+lazy from tui.client.client import Client
+lazy from tui.client.meshes.mesh_requests import request_from_meshes
 
 
 @click.command(cls=QdCommand)
@@ -58,15 +58,11 @@ async def _audit(scope: Scope, selection: RowSelection, export_dir: Path | None)
         print_notice(f"{line}; what was run, copied or refused there may be missing")
     report_missing(Listing(notes=gaps.notes))
     if selection.is_filtered:
-        from agent.views.lists.audit import with_names
-
         named = with_names(rows, names)  # Filters use host names, but the records have node ids.
         if selection.print_if_none_match(scope, named):
             return
         rows = [row for row, with_name in zip(rows, named, strict=True) if selection.keep([with_name])]
     if export_dir is not None:
-        from agent.chain.admin.audit_rows import export
-
         count = export(rows, export_dir)
         print_notice(
             f"{counted(count, 'signed command')} of {len(rows)} rows written to {export_dir}; see {export_dir / 'README'}"
@@ -88,8 +84,6 @@ async def read_audit(
     Without `mesh`, reads all meshes. Only the client's mesh is read if the output is for a script, or if
     `with_bytes` requests the signed bytes for an export.
     """
-    from tui.client.meshes.mesh_requests import request_from_meshes
-
     meshes = await client.mesh_names()
     covers_several = mesh is None and len(meshes) != 1
     if not covers_several or with_bytes or is_for_script(scope):
@@ -107,19 +101,12 @@ async def read_audit(
 
 def _json_row(row: AuditRecord) -> dict[str, object]:
     """Returns a record as `--json` prints it: with every documented key, and without the signed bytes."""
-    from agent.chain.admin.audit_rows import COLUMNS
-    from agent.views.lists.audit import json_status
-
     keys = (key for key in (*COLUMNS, *row, "subject") if key not in ("message", "signature", "affects"))
     return {key: row.get(key) for key in keys} | {"status": json_status(row), "affects": row.get("affects")}
 
 
 def audit_table(rows: Sequence[AuditRecord], with_mesh: bool = False, for_people: bool = False) -> str:
     """Returns the table of `qd audit`. Unless `for_people` is set, TARGET is the node that received the command."""
-    from agent.text.formatting import UNKNOWN, date
-    from agent.views.lists.audit import AuditRow
-    from tui.cli.text_table import table
-
     if not rows:
         return "nothing recorded"
     titles = ["AT", "OP", "TARGET", "OPERATOR", "RESULT", "SIGNATURE", "REASON"]

@@ -1,12 +1,9 @@
 """Collects the events, logs, metrics and state of all nodes over a period, for an incident file."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Iterable
-from typing import TYPE_CHECKING, TypeVar
 
 import msgspec
 
@@ -34,21 +31,17 @@ from tui.client.meshes.mesh_requests import request_from_meshes
 from tui.model.fleet.incident import Incident, ServiceLog, reported_logs
 from tui.model.secrets import secrets_of
 from tui.ops.spec_history import read_history
-
-if TYPE_CHECKING:
-    from agent.protocol.api.audit import AuditRecord
-    from agent.protocol.api.lists import ListResponse
-    from agent.protocol.api.logs import SentLine
-    from agent.protocol.api.node_page import NodePage
-    from agent.protocol.api.past import PastRow
-    from agent.protocol.api.watch import WatchFrame
-    from agent.protocol.lists.nodes import ListedNode
-    from tui.client.client import Client
-    from tui.client.meshes.multi_mesh import MultiMeshClient
+lazy from agent.protocol.api.audit import AuditRecord
+lazy from agent.protocol.api.lists import ListResponse
+lazy from agent.protocol.api.logs import SentLine
+lazy from agent.protocol.api.node_page import NodePage
+lazy from agent.protocol.api.past import PastRow
+lazy from agent.protocol.api.watch import WatchFrame
+lazy from tui.client.client import Client
+lazy from tui.client.meshes.multi_mesh import MultiMeshClient
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 WINDOW_MS = 2 * HOUR_MS
 """Longest period that one request for host metrics may cover."""
@@ -145,7 +138,7 @@ class IncidentCollector:
         is_in_span = isinstance(at_ms, int) and at_ms >= self._from_ms
         return is_in_span and (self._mesh is None or mesh in (None, self._mesh))
 
-    async def _or_missing(self, subject: str, request: Awaitable[T]) -> T | None:
+    async def _or_missing[T](self, subject: str, request: Awaitable[T]) -> T | None:
         """Returns the response. If the request fails, records `subject` as missing and returns None."""
         try:
             return await request

@@ -1,7 +1,5 @@
 """`qd config`: lists the effective settings of hosts."""
 
-from __future__ import annotations
-
 import json
 
 import click

@@ -1,7 +1,5 @@
 """`qd disks` and `qd du`: list the file systems of hosts, and the largest entries of a folder."""
 
-from __future__ import annotations
-
 import click
 
 from agent.protocol.lists.disks import DISKS, DU, ENTRIES, ENTRIES_MAX, ListedEntry

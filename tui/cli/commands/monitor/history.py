@@ -1,13 +1,11 @@
 """`qd history`: the load of a node or of one of its services over hours and days, even if the node is gone."""
 
-from __future__ import annotations
-
 import shutil
 import sys
 import time
-from typing import TYPE_CHECKING
 
 import click
+lazy from msgspec.structs import asdict
 
 from discovery.errors import Refused, Unreachable
 from discovery.time_units import DAY_MS, MINUTE_MS
@@ -17,12 +15,26 @@ from tui.cli.help_layout import QdCommand
 from tui.client.dial.reconnect import retry_on_lost_link
 from tui.exit_codes import USAGE, Fail, as_usage_error
 from tui.ops.scope import Scope
-
-if TYPE_CHECKING:
-    from agent.protocol.api.history import History, ServiceHistory
-    from agent.views.drawing.glyphs import Glyphs
-    from agent.views.drawing.spans import Line
-    from tui.ops.sender import Target, TargetResolver
+lazy from agent.protocol.api.history import (
+    SERVICE_HISTORY,
+    SERVICE_HISTORY_DAYS,
+    SERVICE_STEP_MS,
+    History,
+    ServiceHistory,
+    ServiceHistoryQuery,
+    ServiceHour,
+)
+lazy from agent.protocol.host_metrics import HOST_METRICS, metric_fields
+lazy from agent.text.formatting import date, finite_number
+lazy from agent.text.quantities import duration_ms
+lazy from agent.views.drawing.glyphs import ASCII, UNICODE, Glyphs
+lazy from agent.views.drawing.graph import load_graphs, read_metric, read_shares
+lazy from agent.views.drawing.service_graph import service_graphs
+lazy from agent.views.drawing.spans import Line, line_text
+lazy from discovery.text import clean
+lazy from tui.model.ops.service_ref import parse_service_ref
+lazy from tui.ops.containers import plain_service_name
+lazy from tui.ops.sender import Target, TargetResolver
 
 DEFAULT_SPAN = "24h"
 JSON_STEPS = 288
@@ -52,8 +64,6 @@ def history(scope: Scope, node: str, span: str) -> None:
       qd history web-1 --for 7d
       qd history web-1/nginx --for 30d
     """
-    from agent.text.quantities import duration_ms
-
     with as_usage_error(f"history: --for {span!r}"):
         span_ms = duration_ms(span)
     if span_ms < SPAN_MIN_MS:
@@ -80,10 +90,6 @@ async def _host_history(scope: Scope, text: str, span_ms: int) -> None:
 
 @retry_on_lost_link
 async def _service_history(scope: Scope, text: str, span_ms: int) -> None:
-    from agent.protocol.api.history import SERVICE_HISTORY, SERVICE_HISTORY_DAYS, ServiceHistoryQuery
-    from tui.model.ops.service_ref import parse_service_ref
-    from tui.ops.containers import plain_service_name
-
     reference = parse_service_ref(text)
     if reference.name.startswith("project:"):
         raise Fail(USAGE, f"{text}: a project has no history of its own; name one of its services")
@@ -119,10 +125,6 @@ async def _resolve(resolver: TargetResolver, text: str) -> Target:
 
 def service_document(target: Target, response: ServiceHistory) -> dict[str, object]:
     """Returns the `--json` output for a service, which has the same structure as `host_document`."""
-    from msgspec.structs import asdict
-
-    from agent.protocol.api.history import SERVICE_STEP_MS, ServiceHour
-
     samples = []
     for count, hour in enumerate(response.hours, start=1):
         values = dict.fromkeys(ServiceHour.__struct_fields__) if hour is None else asdict(hour)
@@ -142,9 +144,6 @@ def service_document(target: Target, response: ServiceHistory) -> dict[str, obje
 
 def host_document(target: Target, response: History) -> dict[str, object]:
     """Returns the `--json` output for a host: one sample per interval, with the interval's end as its time."""
-    from agent.protocol.host_metrics import HOST_METRICS, metric_fields
-    from agent.views.drawing.graph import read_metric, read_shares
-
     series = response["course"]
     columns = {
         "cpu": read_shares(series.get("cpu")),
@@ -176,9 +175,6 @@ def host_document(target: Target, response: History) -> dict[str, object]:
 
 def host_page(target: Target, response: History, cells: int) -> list[str]:
     """Returns a heading and the graphs of a host's past load, as lines for a width of `cells` columns."""
-    from agent.text.formatting import finite_number
-    from agent.views.drawing.graph import load_graphs
-
     graphs = load_graphs(response["course"], cells, GRAPH_HEIGHT, glyphs=_glyphs())
     subject = f"{target.name} of {target.mesh}"
     return _with_heading(
@@ -188,8 +184,6 @@ def host_page(target: Target, response: History, cells: int) -> list[str]:
 
 def service_page(target: Target, response: ServiceHistory, cells: int) -> list[str]:
     """Returns a heading and the graphs of a service's past load, as lines for a width of `cells` columns."""
-    from agent.views.drawing.service_graph import service_graphs
-
     graphs = service_graphs(response, cells, GRAPH_HEIGHT, _glyphs())
     subject = f"{target.name}/{response.name} of {target.mesh}"
     lines = _with_heading(subject, response.from_replica, response.last_ms, graphs)
@@ -201,10 +195,6 @@ def service_page(target: Target, response: ServiceHistory, cells: int) -> list[s
 def _with_heading(
     subject: str, replica_node: str | None, last_ms: float | None, graphs: list[Line]
 ) -> list[str]:
-    from agent.text.formatting import date
-    from agent.views.drawing.spans import line_text
-    from discovery.text import clean
-
     source = f"from the copy of its log on {replica_node}" if replica_node else "reported by the node"
     heading = f"{subject}, {source}"
     if last_ms is not None:
@@ -218,8 +208,6 @@ def _graph_width() -> int:
 
 def _glyphs() -> Glyphs:
     """Returns ASCII glyphs if the output's encoding lacks the characters that graphs are drawn with."""
-    from agent.views.drawing.glyphs import ASCII, UNICODE
-
     try:
         "⣿╰".encode(getattr(sys.stdout, "encoding", None) or "utf-8")
     except UnicodeEncodeError:

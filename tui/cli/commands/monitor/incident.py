@@ -1,12 +1,10 @@
 """`qd incident`: writes what happened in the fleet to one file, and shows such a file in the console."""
 
-from __future__ import annotations
-
 import sys
 import time
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import Any, NoReturn
 
 import click
 
@@ -18,9 +16,15 @@ from tui.cli.time_options import time_option
 from tui.exit_codes import FAILED, USAGE, Fail
 from tui.ops.scope import Scope, print_notice
 from tui.prompts import ask_yes
-
-if TYPE_CHECKING:
-    from tui.model.fleet.incident import Incident
+lazy from agent.protocol.settings.config import read_section
+lazy from agent.system.files.small_files import write_file
+lazy from agent.text.quantities import size_text
+lazy from tui.cli.commands.monitor.collect_incident import IncidentCollector
+lazy from tui.client.incidents.incident_file import is_known_operator_key, pack, read
+lazy from tui.client.incidents.recorded_agent import READ_ONLY, connect
+lazy from tui.console.app import QuarterdeckApp
+lazy from tui.console.options import ConsoleOptions
+lazy from tui.model.fleet.incident import Incident, records, summary
 
 SPAN_MAX_MS = DAY_MS
 DEFAULT_SPAN_MS = HOUR_MS
@@ -56,11 +60,6 @@ def incident(ctx: click.Context, scope: Scope, since: int | None, output: Path |
 
 
 async def _write(scope: Scope, from_ms: int, output: Path | None) -> None:
-    from agent.system.files.small_files import write_file
-    from tui.cli.commands.monitor.collect_incident import IncidentCollector
-    from tui.client.incidents.incident_file import pack
-    from tui.model.fleet.incident import summary
-
     path = output or Path(time.strftime("%Y-%m-%d-%H%M.incident"))
     signer = await scope.signer()
     async with await scope.attach_across() as client:
@@ -82,8 +81,6 @@ async def _write(scope: Scope, from_ms: int, output: Path | None) -> None:
             {"file": str(path), "bytes": len(data), "from_ms": recording.from_ms, "to_ms": recording.to_ms}
         )
     else:
-        from agent.text.quantities import size_text
-
         print_text(f"{path}: {size_text(len(data))}; `qd incident open {path}` shows it")
 
 
@@ -99,9 +96,6 @@ def open_(scope: Scope, file: Path) -> int:
     Example:
       qd incident open friday.incident
     """
-    from tui.client.incidents.incident_file import is_known_operator_key, read
-    from tui.model.fleet.incident import records
-
     signed = read(file)
     recording = signed.incident
     key = signed.signer.fingerprint if signed.signer else None
@@ -133,11 +127,6 @@ def open_(scope: Scope, file: Path) -> int:
 
 async def _show_in_console(scope: Scope, recording: Incident, name: str) -> int:
     """Runs a read-only console on the recorded incident until the user quits."""
-    from agent.protocol.settings.config import read_section
-    from tui.client.incidents.recorded_agent import READ_ONLY, connect
-    from tui.console.app import QuarterdeckApp
-    from tui.console.options import ConsoleOptions
-
     settings = read_section("console", scope.home.config)
     options = ConsoleOptions(
         locator="events",

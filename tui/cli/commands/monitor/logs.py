@@ -1,17 +1,18 @@
 """`qd logs`: prints or merges the logs of daemons, units and containers, and prints the events of a node."""
 
-from __future__ import annotations
+from __future__ import annotations  # noqa: TID251
 
 import asyncio
 import contextlib
 import logging
 import sys
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from itertools import groupby
-from typing import TYPE_CHECKING, Protocol, TypeVar
+from typing import Protocol
 
 import click
+import msgspec
 
 from agent.protocol.api.logs import JOURNAL, log_name
 from agent.protocol.lists.listing import Query
@@ -28,12 +29,16 @@ from tui.cli.time_options import time_option
 from tui.client.dial.reconnect import reconnecting, retry_on_lost_link
 from tui.exit_codes import FAILED, NOT_AUTHORISED, OK, USAGE, Fail, status_of
 from tui.ops.scope import Scope, print_notice
-
-if TYPE_CHECKING:
-    from agent.host.log_query import LogQuery
-    from agent.protocol.api.events import Event
-    from agent.protocol.api.logs import SentLine
-    from tui.ops.sender import Target, TargetResolver
+lazy from agent.host.log_query import LogQuery
+lazy from agent.protocol.api.events import Event
+lazy from agent.protocol.api.logs import SentLine
+lazy from agent.protocol.lists.services import service_gaps
+lazy from agent.views.events.event_dedup import SeenEvents, SeenLines
+lazy from agent.views.events.logs import LogSource, item_text
+lazy from tui.cli.lists import report_missing
+lazy from tui.cli.text_table import event_line, printed_time
+lazy from tui.ops.containers import find_project, names_project
+lazy from tui.ops.sender import Target, TargetResolver, target_of
 
 logger = logging.getLogger(__name__)
 
@@ -43,7 +48,6 @@ MERGED_LINES_PER_PROGRAM = 10_000
 """Maximum number of lines to read from each log when several logs are merged."""
 MAX_CONCURRENT_READS = 16
 FOLLOW_RETRY_S = 2.0
-Item = TypeVar("Item")
 
 
 @click.command(cls=QdCommand)
@@ -104,8 +108,6 @@ def logs(scope: Scope, source: str | None, since: int | None, until: int | None,
 
 
 def _build_query(scope: Scope, since_ms: int | None, until_ms: int | None, grep: str) -> LogQuery:
-    from agent.host.log_query import LogQuery
-
     if since_ms is not None and until_ms is not None and since_ms > until_ms:
         raise Fail(USAGE, "logs: --since is later than --until; swap them")
     is_filtered = bool(grep) or since_ms is not None or until_ms is not None
@@ -132,8 +134,7 @@ def _split_source(source: str) -> tuple[str, str, str]:
     return source, "", ""
 
 
-@dataclass(frozen=True)
-class Program:
+class Program(msgspec.Struct, frozen=True):
     """A daemon, unit or container on one node. Except for a daemon, `name` has a prefix such as `unit:`."""
 
     target: Target
@@ -144,18 +145,16 @@ class Program:
         return log_name(self.target.name, self.name)
 
 
-class _Log(Protocol[Item]):
+class _Log[Item](Protocol):
     """Reads and prints the items of a log, which are batches of lines, or events."""
 
-    def items(self, target: Target) -> AsyncGenerator[tuple[Target, Item], None]: ...
+    def items(self, target: Target) -> AsyncGenerator[tuple[Target, Item]]: ...
 
     def show(self, target: Target, item: Item, /) -> None: ...
 
 
 async def _service_or_project(scope: Scope, node: str, name: str, query: LogQuery) -> int:
     """Prints the log of a service or, if no service has that name, the merged logs of a Compose project."""
-    from tui.ops.containers import names_project
-
     # A followed log waits for an unknown service to appear, so the project has to be looked up first.
     # The same applies to a project named `journal`, for which the host would return the systemd journal.
     is_project_first = query.follow or names_project(name) or name == JOURNAL
@@ -188,13 +187,11 @@ async def _print_project(scope: Scope, node: str, name: str, query: LogQuery) ->
 
 async def _project_programs(target: Target, name: str) -> list[Program]:
     """Returns the containers of the Compose project `name`, or an empty list if `name` isn't a project."""
-    from tui.ops.containers import find_project
-
     containers = [] if name.startswith("/") else await find_project(target.client, target.id, name)
     return [Program(target, f"container:{container.name}") for container in containers]
 
 
-async def _print_log(scope: Scope, text: str, name: str, query: LogQuery, log: _Log[Item]) -> None:
+async def _print_log[Item](scope: Scope, text: str, name: str, query: LogQuery, log: _Log[Item]) -> None:
     if query.follow:
         async for target, item in reconnecting(lambda: _connect_to_node(scope, text), log.items):
             log.show(target, item)
@@ -224,8 +221,6 @@ async def _connect_to_node(scope: Scope, text: str) -> AsyncIterator[Target]:
 
 async def _find_node(resolver: TargetResolver, text: str) -> Target:
     """Returns the node that `text` names, even if it is offline, because other nodes may have copies of its logs."""
-    from tui.ops.sender import Target
-
     try:
         return await resolver.ready_for_reading(await resolver.resolve(text))
     except Refused as error:
@@ -258,8 +253,6 @@ class _ProgramLog:
     """Reads and prints the log of one program. Skips lines that are repeated after a reconnect."""
 
     def __init__(self, scope: Scope, name: str, query: LogQuery, *, labelled: bool = False) -> None:
-        from agent.views.events.event_dedup import SeenLines
-
         self._scope = scope
         self._name = name
         self._printed = SeenLines()
@@ -269,7 +262,7 @@ class _ProgramLog:
 
     async def items(
         self, target: Target, backlog_limit: int | None = None
-    ) -> AsyncGenerator[tuple[Target, list[SentLine]], None]:
+    ) -> AsyncGenerator[tuple[Target, list[SentLine]]]:
         """Yields the lines that match the query. With `backlog_limit`, yields only up to that many existing lines."""
         self._printed.restart()
         params = self._query.params()
@@ -303,9 +296,6 @@ class _ProgramLog:
 
 
 def _format_lines(items: Iterable[SentLine], label: str) -> str:
-    from agent.views.events.logs import LogSource, item_text
-    from tui.cli.text_table import printed_time
-
     def second_of(item: SentLine) -> int | None:
         at_ms = item.get("at_ms")
         return at_ms // 1000 * 1000 if isinstance(at_ms, int) else None
@@ -322,15 +312,13 @@ class _NodeEvents:
     """Reads and prints the events of one node. Skips events that are repeated after a reconnect."""
 
     def __init__(self, scope: Scope, query: LogQuery) -> None:
-        from agent.views.events.event_dedup import SeenEvents
-
         self._scope = scope
         self._printed = SeenEvents()
         self._query = query
         self._limit = EVENT_HISTORY_MAX if scope.options["limit"] is None else scope.options["limit"]
         self._last_ms = 0
 
-    async def items(self, target: Target) -> AsyncGenerator[tuple[Target, Event], None]:
+    async def items(self, target: Target) -> AsyncGenerator[tuple[Target, Event]]:
         self._printed.next_stream()
         if not self._query.follow:
             events = await target.client.events(EVENT_HISTORY_MAX, target.id)
@@ -349,13 +337,9 @@ class _NodeEvents:
                 yield target, event
 
     def _matches(self, event: Event) -> bool:
-        from tui.cli.text_table import event_line
-
         return self._query.matches(event.get("at_ms"), event_line(event))
 
     def show(self, target: Target, item: Event) -> None:
-        from tui.cli.text_table import event_line
-
         if self._scope.json:
             print_json_line(item)
         else:
@@ -390,8 +374,6 @@ async def _print_merged(
 
 async def _select_programs(resolver: TargetResolver, scope: Scope, selector: str, name: str) -> list[Program]:
     """Returns the program `name` on each selected node or, without a name, the programs that `qd services` lists."""
-    from tui.ops.sender import target_of
-
     if not selector:
         client = await resolver.primary_client()
         rows = await client.nodes(scope.mesh)
@@ -414,9 +396,6 @@ async def _select_programs(resolver: TargetResolver, scope: Scope, selector: str
 
 async def _listed_programs(scope: Scope, targets: Sequence[Target]) -> list[Program]:
     """Returns the programs that `qd services` lists on the targets. With --all, omits stopped programs."""
-    from agent.protocol.lists.services import service_gaps
-    from tui.cli.lists import report_missing
-
     by_id = {target.id: target for target in targets}
     programs = []
     clients = {id(target.client): target.client for target in targets}

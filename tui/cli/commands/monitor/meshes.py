@@ -1,9 +1,6 @@
 """`qd meshes`: lists the meshes, and forgets one that is gone."""
 
-from __future__ import annotations
-
 import logging
-from typing import TYPE_CHECKING
 
 import click
 
@@ -18,9 +15,15 @@ from tui.exit_codes import NOT_AUTHORISED, OK
 from tui.ops.op_result import OpResult, blank_result, outcome_of
 from tui.ops.scope import Scope, print_notice
 from tui.prompts import Confirmation
-
-if TYPE_CHECKING:
-    from tui.client.client import Client
+lazy from agent.views.fleet.meshes import ListedMesh
+lazy from tui.cli.text_table import meshes_table
+lazy from tui.client import attach
+lazy from tui.client.client import Client
+lazy from tui.client.meshes.attach_meshes import MeshesUnreachable
+lazy from tui.client.meshes.mesh_config import read_mesh_config
+lazy from tui.client.meshes.mesh_requests import request_from_meshes
+lazy from tui.keys.known_hosts import KnownHosts
+lazy from tui.ops.sender import Target
 
 logger = logging.getLogger(__name__)
 
@@ -44,8 +47,6 @@ def meshes(ctx: click.Context, scope: Scope, selection: RowSelection) -> None:
 
 @retry_on_lost_link
 async def _list_meshes(scope: Scope, selection: RowSelection) -> None:
-    from tui.cli.text_table import meshes_table
-
     async with await scope.attach() as client:
         rows = await known_meshes(client, scope.mesh)
     if selection.print_if_none_match(scope, rows):
@@ -70,8 +71,6 @@ def forget(scope: Scope, name: str) -> int:
     Example:
       qd meshes forget shop
     """
-    from tui.keys.known_hosts import KnownHosts
-
     results = run_async(_forget(scope, name))
     statuses = [print_failure("meshes forget", f"{name} in mesh {each['mesh']}", each) for each in results]
     forgotten_in = [
@@ -92,18 +91,11 @@ def forget(scope: Scope, name: str) -> int:
 
 
 def _is_configured(scope: Scope, name: str) -> bool:
-    from tui.client import attach
-    from tui.keys.known_hosts import KnownHosts
-
     return attach.ssh_session_client is None and name in KnownHosts(scope.home).meshes()
 
 
 async def _forget(scope: Scope, name: str) -> list[OpResult]:
     """Asks the other meshes to stop monitoring the mesh `name`, and returns the result of each request."""
-    from tui.client.meshes.attach_meshes import MeshesUnreachable
-    from tui.client.meshes.mesh_config import read_mesh_config
-    from tui.client.meshes.mesh_requests import request_from_meshes
-
     try:
         client = await scope.attach_across(quiet=True)
     except Unreachable as outage:
@@ -127,8 +119,6 @@ async def _watchers(scope: Scope, client: Client, name: str) -> list[str]:
 
     Warns if `name` is still running. Raises Refused (`unknown_mesh`) if neither the agent nor this machine knows it.
     """
-    from agent.views.fleet.meshes import ListedMesh
-
     # The names stay unchanged, because the requests are addressed with them.
     listed = [ListedMesh.decode(row, clean_text=False) for row in await client.meshes()]
     rows = {row.mesh: row for row in listed}
@@ -156,8 +146,6 @@ def _confirm(scope: Scope, name: str) -> None:
 
 
 async def _forget_in(scope: Scope, client: Client, mesh: str, name: str) -> list[OpResult]:
-    from tui.ops.sender import Target
-
     try:
         watcher = await client.in_mesh(mesh)
     except QuarterdeckError as error:

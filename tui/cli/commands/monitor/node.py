@@ -1,12 +1,9 @@
 """`qd node`: prints the panels of the console's host page."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import sys
 import time
-from typing import TYPE_CHECKING
 
 import click
 
@@ -19,12 +16,20 @@ from tui.client.dial.reconnect import retry_on_lost_link
 from tui.client.host_lists import fetch_host_list
 from tui.exit_codes import TIMED_OUT, Fail
 from tui.ops.scope import Scope
-
-if TYPE_CHECKING:
-    from agent.protocol.api.node_page import NodePage
-    from agent.views.fleet.node_row import NodeRow
-    from tui.model.host_page.report import HostReport, Source
-    from tui.ops.sender import TargetResolver
+lazy from agent.protocol.api.node_page import NodePage
+lazy from agent.text.formatting import mappings
+lazy from agent.views.drawing.glyphs import UNICODE
+lazy from agent.views.fleet.fleet_state import Fleet
+lazy from agent.views.fleet.node_row import NodeRow
+lazy from tui.cli.text_table import PAGE_CELLS
+lazy from tui.model.host_page.content import HostState
+lazy from tui.model.host_page.details import ENGINE, HOST
+lazy from tui.model.host_page.node_details import NodeDetails
+lazy from tui.model.host_page.problems import has_problem
+lazy from tui.model.host_page.report import HOST_LISTS, PAGE, HostReport, Source
+lazy from tui.model.host_page.text_page import page_text
+lazy from tui.ops.sender import TargetResolver
+lazy from tui.ops.wait_for_state import wait_for_node
 
 logger = logging.getLogger(__name__)
 
@@ -74,8 +79,6 @@ async def _print_node(scope: Scope, text: str) -> None:
 
 async def _wait_for_state(scope: Scope, resolver: TargetResolver, text: str, state: str) -> None:
     """Waits until a node, which may be offline, has `state`. Raises Fail on timeout, and Refused for an unknown name."""
-    from tui.ops.wait_for_state import wait_for_node
-
     timeout_s = scope.options["timeout"] / 1000
     try:
         target = await resolver.resolve(text)
@@ -114,14 +117,6 @@ async def _read_page(resolver: TargetResolver, text: str) -> NodePage:
 
 async def _page_text(resolver: TargetResolver, page: NodePage, *, with_agent: bool) -> str:
     """Returns the text of `qd node`, after fetching the host's lists. Piped output always includes the agent's details."""
-    from agent.views.drawing.glyphs import UNICODE
-    from agent.views.fleet.fleet_state import Fleet
-    from tui.cli.text_table import PAGE_CELLS
-    from tui.model.host_page.content import HostState
-    from tui.model.host_page.details import ENGINE, HOST
-    from tui.model.host_page.problems import has_problem
-    from tui.model.host_page.text_page import page_text
-
     fleet = Fleet()
     fleet.fold(
         {"full": True, "rows": [page["node"]], "at_ms": 0, "gone": [], "events": [], "counters": {}}, 0.0
@@ -140,10 +135,6 @@ async def _page_text(resolver: TargetResolver, page: NodePage, *, with_agent: bo
 
 async def _read_report(resolver: TargetResolver, row: NodeRow, page: NodePage) -> HostReport:
     """Fetches the host's checks, services and other lists, and returns them with `page`. Omits processes and logins."""
-    from agent.text.formatting import mappings
-    from tui.model.host_page.node_details import NodeDetails
-    from tui.model.host_page.report import HOST_LISTS, PAGE, HostReport, Source
-
     report = HostReport(row.id)
     report.page = NodeDetails.decode(page)
     report.update(PAGE, Source(DAEMONS.decode(mappings(page.get("daemons"))), received=0.0))
@@ -158,8 +149,6 @@ async def _read_report(resolver: TargetResolver, row: NodeRow, page: NodePage) -
 
 async def _read_list(resolver: TargetResolver, row: NodeRow, name: str) -> Source:
     """Returns the host's rows of one list, or the reason why they are missing."""
-    from tui.model.host_page.report import Source
-
     if name == "failures" and not is_terminal(sys.stdout):
         return Source(received=0.0)  # a script gets only the failures in the node's page
     try:

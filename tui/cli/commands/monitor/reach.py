@@ -1,12 +1,9 @@
 """`qd reach`: tests from each host whether an address accepts connections."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections import Counter
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 import click
 
@@ -18,10 +15,11 @@ from tui.cli.help_layout import QdCommand
 from tui.cli.targets import select_targets
 from tui.exit_codes import FAILED, NOT_AUTHORISED, OK, UNREACHABLE, USAGE, Fail
 from tui.ops.scope import Scope, print_notice
-
-if TYPE_CHECKING:
-    from tui.client.client import Client
-    from tui.ops.sender import Target, TargetResolver
+lazy from agent.protocol.ops.endpoint import parse_endpoint
+lazy from agent.text.formatting import UNKNOWN, rtt
+lazy from tui.cli.text_table import table
+lazy from tui.client.client import Client
+lazy from tui.ops.sender import Target, TargetResolver
 
 JSON_KEYS = ("node", "result", "address", "took_ms", "detail")
 NO_RESPONSE_CODES = ("silent", "gone")
@@ -60,8 +58,6 @@ def reach(scope: Scope, endpoint: str, selectors: tuple[str, ...]) -> int:
       qd reach db.example.org:5432
       qd reach https://example.org/ web-1 web-2
     """
-    from agent.protocol.ops.endpoint import parse_endpoint
-
     try:
         parse_endpoint(endpoint)
     except LocalError as error:
@@ -162,9 +158,6 @@ def _colour(row: NodeResult) -> str:
 
 
 def _table(rows: Sequence[NodeResult]) -> str:
-    from agent.text.formatting import UNKNOWN, rtt
-    from tui.cli.text_table import table
-
     colours = [_colour(row) for row in rows]
     cells = [
         [

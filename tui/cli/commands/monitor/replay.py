@@ -1,7 +1,5 @@
 """`qd replay FILE`: runs the reconciler over recorded events, in virtual time."""
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path
@@ -13,6 +11,7 @@ from tui.cli.common import scoped
 from tui.cli.help_layout import QdCommand
 from tui.exit_codes import USAGE, Fail
 from tui.ops.scope import Scope
+lazy from agent.programs.reconciler.replay import BadLine, play, read
 
 
 @click.command(cls=QdCommand)
@@ -32,8 +31,6 @@ def replay(scope: Scope, file: str, admit: bool) -> None:
     Example:
       qd replay events.jsonl
     """
-    from agent.programs.reconciler.replay import BadLine, play, read
-
     try:
         if file == "-":
             recording = read(sys.stdin.buffer)

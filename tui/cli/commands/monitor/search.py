@@ -1,9 +1,6 @@
 """`qd search`: searches the events, logs, alerts and other records of all nodes for a text."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 import click
 
@@ -15,10 +12,12 @@ from tui.cli.time_options import time_option
 from tui.client.dial.reconnect import retry_on_lost_link
 from tui.exit_codes import USAGE, Fail
 from tui.ops.scope import Scope, print_notice
-
-if TYPE_CHECKING:
-    from agent.protocol.api.search import Hit
-    from tui.client.client import Client
+lazy from agent.protocol.api.search import Hit
+lazy from agent.rpc.logs.search_hits import HITS_MAX
+lazy from agent.text.formatting import UNKNOWN, date
+lazy from tui.cli.text_table import table
+lazy from tui.client.client import Client
+lazy from tui.model.search_results import SearchResults
 
 
 @click.command(cls=QdCommand)
@@ -43,9 +42,6 @@ def search(scope: Scope, text: str, nodes: tuple[str, ...], since: int | None) -
 
 @retry_on_lost_link
 async def _search(scope: Scope, text: str, nodes: Sequence[str], since_ms: int | None) -> int:
-    from agent.rpc.logs.search_hits import HITS_MAX
-    from tui.model.search_results import SearchResults
-
     results = SearchResults()
 
     async def search_nodes(client: Client, ids: Sequence[str] | None) -> Listing:
@@ -66,9 +62,6 @@ async def _search(scope: Scope, text: str, nodes: Sequence[str], since_ms: int |
 
 
 def _hits_table(rows: Sequence[Hit]) -> str:
-    from agent.text.formatting import UNKNOWN, date
-    from tui.cli.text_table import table
-
     if not rows:
         return "nothing found"
     return table(

@@ -1,13 +1,10 @@
 """`qd services`, `qd service` and `qd top`: show the services and the processes of hosts."""
 
-from __future__ import annotations
-
 import logging
 import shutil
 import sys
 import time
 from collections.abc import Iterable, Sequence
-from typing import TypeVar
 
 import click
 
@@ -32,10 +29,16 @@ from tui.exit_codes import USAGE as USAGE_ERROR
 from tui.exit_codes import Fail
 from tui.model.ops.service_ref import has_kind, parse_service_ref
 from tui.ops.scope import Scope, print_notice
+lazy from agent.protocol.lists.services import deduplicate_services
+lazy from agent.text.formatting import date
+lazy from agent.views.drawing.spans import line_text
+lazy from agent.views.lists.services import distinct_services, service_key
+lazy from tui.model.ops.service_ref import is_named
+lazy from tui.model.services.description import description_lines
+lazy from tui.model.user_input.did_you_mean import suggest
+lazy from tui.ops.containers import plain_service_name
 
 logger = logging.getLogger(__name__)
-
-Process = TypeVar("Process", bound=ListedProcess)
 
 
 @click.command(cls=QdCommand)
@@ -58,9 +61,6 @@ def services(scope: Scope, selection: RowSelection) -> int:
 
 
 async def _services(scope: Scope, selection: RowSelection) -> int:
-    from agent.views.lists.services import distinct_services, service_key
-    from tui.model.ops.service_ref import is_named
-
     listing, nodes, names = await _read_services(scope, selection)
     _require_services(listing, names)
     rows = listing.rows
@@ -94,8 +94,6 @@ async def _read_services(
 
 def _require_services(listing: Listing[ListedService], names: Sequence[str]) -> None:
     """Raises Refused (`unknown`) for the first name that matches no service in the listing."""
-    from tui.model.ops.service_ref import is_named
-
     for name in names:
         if any(is_named(row, name) for row in listing.rows):
             continue
@@ -150,8 +148,6 @@ async def _unknown_node_names(scope: Scope, words: Sequence[str]) -> list[str]:
 
 
 def _unknown_service(name: str, known_names: Iterable[str]) -> Refused:
-    from tui.model.user_input.did_you_mean import suggest
-
     similar = suggest(name.rpartition(":")[2], known_names)
     hint = f"did you mean {similar}?" if similar else "`qd nodes` and `qd services --all` list both"
     return Refused("unknown", f"{name}: neither a node nor a service; {hint}")
@@ -170,9 +166,6 @@ def service(scope: Scope, name: str) -> int:
     Example:
       qd service web-1/nginx
     """
-    from agent.views.drawing.spans import line_text
-    from tui.model.services.description import description_lines
-
     listing = run_async(_read_description(scope, name))
     for row in listing.rows:
         if scope.json:
@@ -184,8 +177,6 @@ def service(scope: Scope, name: str) -> int:
 
 
 async def _read_description(scope: Scope, text: str) -> Listing[DescribedService]:
-    from tui.ops.containers import plain_service_name
-
     reference = parse_service_ref(text)
     async with scope.resolver() as resolver:
         host = await resolver.via_own_mesh(await resolver.resolve(reference.node))
@@ -236,8 +227,6 @@ def top(scope: Scope, selection: RowSelection, by: str, at: int | None) -> int:
 
 def _top_at(scope: Scope, selection: RowSelection, at_ms: int, by: str, limit: int) -> int:
     """Runs `qd top --at`: prints the `limit` services that used the most CPU or memory (`by`) at `at_ms`."""
-    from agent.text.formatting import date
-
     if at_ms > time.time() * 1000 + MINUTE_MS:
         raise Fail(
             USAGE_ERROR, f"--at {date(at_ms)}: that is in the future; use a time in the past, such as 40m"
@@ -261,7 +250,9 @@ def _top_at(scope: Scope, selection: RowSelection, at_ms: int, by: str, limit: i
     return print_list(scope, PROCESSES, listing, selection, empty=f"nothing was recorded at {date(at_ms)}")
 
 
-def _keep_largest(listing: Listing[Process], selection: RowSelection, by: str, limit: int) -> None:
+def _keep_largest[Process: ListedProcess](
+    listing: Listing[Process], selection: RowSelection, by: str, limit: int
+) -> None:
     """Keeps the `limit` selected rows that use the most of `by`, which is `cpu` or `mem`, largest first."""
     selected = selection.keep(listing.rows)
     if not selected:
@@ -299,8 +290,6 @@ def merge_minute_samples(samples: Sequence[ListedUsage], end_ms: int) -> list[Li
 
 def _healthy_summary(rows: Sequence[ListedService]) -> str:
     """Returns a sentence that counts the running services, for use when no service has failed."""
-    from agent.protocol.lists.services import deduplicate_services
-
     rows = deduplicate_services(rows)
     running = [service for service in rows if service.state == "running"]
     count = len(running)

@@ -1,9 +1,7 @@
 """The read-only commands `qd nodes`, `qd events` and `qd view`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -25,14 +23,28 @@ from tui.client.all_nodes import all_nodes, expected_request, has_left
 from tui.client.dial.reconnect import retry_on_lost_link
 from tui.exit_codes import USAGE, Fail
 from tui.ops.scope import Scope, print_notice
-
-if TYPE_CHECKING:
-    from agent.protocol.api.events import Event
-    from agent.protocol.api.nodes import AwaySummary, ResolvedNode
-    from agent.views.filters.locator import Locator
-    from agent.views.registry import AnyView
-    from tui.client.client import Client
-
+lazy from agent.protocol.api.events import Event
+lazy from agent.protocol.api.nodes import AwaySummary, ResolvedNode
+lazy from agent.text.formatting import age, finite_number
+lazy from agent.views.events.logs import BACKLOG, selected_sources, without_sources
+lazy from agent.views.filters.locator import Locator
+lazy from agent.views.lists.audit import with_names
+lazy from agent.views.registry import (
+    VIEW_ALIASES,
+    VIEWS,
+    AnyView,
+    LocatorError,
+    check_first_word,
+    parse_typed,
+)
+lazy from tui.cli.commands.monitor.audit import read_audit
+lazy from tui.cli.host_filters import with_hosts
+lazy from tui.cli.lists import fetch_daemons_and_services, read_list, report_missing
+lazy from tui.cli.text_table import events_lines, nodes_table, view_table
+lazy from tui.client.client import Client
+lazy from tui.model.services.compose_projects import selects_containers
+lazy from tui.model.user_input.did_you_mean import suggest_correction
+lazy from tui.ops.containers import find_project
 
 NAMES_SHOWN = 8
 
@@ -58,8 +70,6 @@ def nodes(scope: Scope, selection: RowSelection) -> None:
 
 @retry_on_lost_link
 async def _print_nodes(scope: Scope, selection: RowSelection) -> None:
-    from tui.cli.text_table import nodes_table
-
     with_away = scope.options["all"] or not scope.json
     expected_request.set({"mesh": scope.mesh, "all": with_away})
     async with await scope.attach() as client:
@@ -89,8 +99,6 @@ def _summarize_departed(rows: Iterable[Row]) -> AwaySummary:
 
 def _print_away_nodes(away: AwaySummary | None) -> None:
     """Prints the names of the offline nodes on stderr, with the time that each has been offline."""
-    from agent.text.formatting import age, finite_number
-
     if not isinstance(away, dict) or not away.get("count"):
         return
     names = [f"{name} ({age(finite_number(since))})" for name, since in away["named"]]
@@ -126,8 +134,6 @@ def events(scope: Scope, selection: RowSelection) -> None:
 
 @retry_on_lost_link
 async def _print_events(scope: Scope, selection: RowSelection, limit: int | None) -> None:
-    from tui.cli.text_table import events_lines
-
     async with await scope.attach() as client:
         await known_meshes(client, scope.mesh)
         rows = await _read_events(scope, client)
@@ -158,8 +164,6 @@ class ViewCommand(QdCommand):
     """A command whose help lists all views. The views are imported only when the help is shown."""
 
     def format_choices(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        from agent.views.registry import VIEWS
-
         with formatter.section("Views"):
             formatter.write_text(", ".join(VIEWS))
 
@@ -194,8 +198,6 @@ def view(scope: Scope, locator: tuple[str, ...]) -> None:
 
 
 def _as_table(spec: AnyView, rows: list[AnyRow], locator: Locator, own_id: str) -> str:
-    from tui.cli.text_table import view_table
-
     return view_table(spec.text_table(rows, locator, me=own_id))
 
 
@@ -208,12 +210,6 @@ async def show_view(
     Without --json, the output is `format_view(view, unfiltered rows, parsed text, id of the connected agent)`. The id
     is "" for a view that is fetched as a plain list.
     """
-    from agent.views.events.logs import without_sources
-    from agent.views.registry import VIEW_ALIASES, VIEWS, LocatorError, check_first_word, parse_typed
-    from tui.cli.host_filters import with_hosts
-    from tui.cli.lists import read_list, report_missing
-    from tui.model.user_input.did_you_mean import suggest_correction
-
     try:
         check_first_word(text, VIEW_ALIASES)
         locator = parse_typed(text)
@@ -256,11 +252,6 @@ async def show_view(
 
 async def _read_view(scope: Scope, client: Client, locator: Locator, mesh: str | None) -> Listing[Any]:
     """Fetches the rows for `qd view`, for the views that need custom requests, such as fleet, logs or audit."""
-    from agent.views.lists.audit import with_names
-    from tui.cli.commands.monitor.audit import read_audit
-    from tui.cli.lists import fetch_daemons_and_services
-    from tui.model.services.compose_projects import selects_containers
-
     if locator.view in ("fleet", "map"):
         include_offline = locator.view == "fleet"
         response = await all_nodes(client, mesh, away=include_offline)
@@ -297,9 +288,6 @@ def _listing_of(rows: Iterable[Mapping[str, object]]) -> Listing:
 
 async def _read_log_lines(client: Client, locator: Locator) -> list[Row]:
     """Returns the last lines of every log that the locator's `from:` names, each with its source."""
-    from agent.views.events.logs import selected_sources
-    from tui.ops.containers import find_project
-
     names = selected_sources(locator)
     if not names:
         raise Fail(
@@ -319,8 +307,6 @@ async def _read_log_lines(client: Client, locator: Locator) -> list[Row]:
 
 async def _last_lines(client: Client, node: ResolvedNode, service: str) -> list[Row]:
     """Returns the last lines of a service's log or, without a service, the node's last events."""
-    from agent.views.events.logs import BACKLOG
-
     source = {"node_id": node["id"], "node": node["name"], "mesh": node.get("mesh"), "daemon": service}
     name = node["name"]
     if service:

@@ -1,7 +1,5 @@
 """Commands that only fetch and print a list, such as `qd daemons` and `qd hardware`."""
 
-from __future__ import annotations
-
 import click
 
 from agent.protocol.lists.chains import CHAINS

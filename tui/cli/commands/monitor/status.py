@@ -1,14 +1,12 @@
 """`qd status`: prints the current problems of the fleet, as the console's overview shows them."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import sys
 import time
 from collections.abc import Iterator
 from dataclasses import replace
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import click
 import msgspec
@@ -41,11 +39,14 @@ from tui.client.all_nodes import first_frame
 from tui.client.dial.reconnect import retry_on_lost_link
 from tui.exit_codes import FAILED, OK
 from tui.ops.scope import Scope
-
-if TYPE_CHECKING:
-    from agent.protocol.api.watch import WatchFrame
-    from tui.client.client import Client
-    from tui.client.meshes.multi_mesh import MultiMeshClient
+lazy from agent.protocol.api.watch import WatchFrame
+lazy from agent.spec.builtin_alerts import MESH_DOWN
+lazy from tui.client.client import Client
+lazy from tui.client.meshes.attach_meshes import MeshesUnreachable
+lazy from tui.client.meshes.mesh_dialer import MeshDialer
+lazy from tui.client.meshes.mesh_failure import describe_failure
+lazy from tui.client.meshes.multi_mesh import MultiMeshClient
+lazy from tui.model.fleet.merged_rows import merge_mesh_rows, merge_node_rows
 
 logger = logging.getLogger(__name__)
 
@@ -147,11 +148,6 @@ def _outage_frame(scope: Scope, error: Unreachable) -> WatchFrame:
     Raises `error` instead if no deployed mesh is unreachable. Also raises it with `--via` or on a machine with a single
     mesh, because scripts expect exit status 3 there.
     """
-    from tui.client.meshes.attach_meshes import MeshesUnreachable
-    from tui.client.meshes.mesh_dialer import MeshDialer
-    from tui.client.meshes.mesh_failure import describe_failure
-    from tui.model.fleet.merged_rows import merge_mesh_rows, merge_node_rows
-
     dialer = MeshDialer(scope.home, scope.operator_key)
     config = dialer.read_config()
     errors = error.errors if isinstance(error, MeshesUnreachable) else {scope.mesh or "": error}
@@ -203,8 +199,6 @@ async def _read_mesh(scope: Scope, attached: Client, fleet: Fleet, mesh: str) ->
         result.unknown.append(notice(NOTED, "", f"checks and jobs of mesh {mesh} are unknown: {error}", mesh))
     await asyncio.gather(*(read(spec, client) for spec in specs))
     if scope.mesh is not None and ALERTS.name in result.lists:
-        from agent.spec.builtin_alerts import MESH_DOWN
-
         alerts: Listing[ListedAlert] = result.lists[ALERTS.name]
         # `mesh down` is about another mesh.
         alerts.rows = [alert for alert in alerts.rows if not (alert.builtin and alert.name == MESH_DOWN.name)]

@@ -1,11 +1,9 @@
 """`qd confirm`, and the --confirm option, which makes hosts roll a change back unless it is confirmed in time."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Callable, Container, Sequence
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any
 
 import click
 
@@ -25,13 +23,15 @@ from tui.exit_codes import FAILED, OK, UNREACHABLE, USAGE, Fail, as_usage_error,
 from tui.ops.op_result import exit_status
 from tui.ops.scope import Scope, print_notice
 from tui.prompts import ask_yes, dialogue
+lazy from agent.protocol.api.audit import AuditRecord
+lazy from agent.protocol.ops.exec_args import CONFIRM_MIN_MS
+lazy from agent.text.formatting import countdown
+lazy from agent.views.lists.audit import AuditRow
+lazy from tui.cli.mesh_client import attach_to_meshes
+lazy from tui.client.client import Client
+lazy from tui.ops.condition import Condition
+lazy from tui.ops.confirm import confirm_changes, signed_by
 
-if TYPE_CHECKING:
-    from agent.protocol.api.audit import AuditRecord
-    from tui.client.client import Client
-    from tui.ops.condition import Condition
-
-F = TypeVar("F", bound=Callable[..., Any])
 JSON_KEYS = ("id", "op", "node", "mesh", "what", "by", "left_ms", "result", "reason", "code")
 RECENT_ROLLBACK_MS = 30 * MINUTE_MS
 ROLLBACKS_SHOWN = 5
@@ -40,8 +40,6 @@ SHELL_OPERATOR = re.compile(r"&&|[;|<>]+|`|\$\(|&(?=\s|\Z)")
 
 
 def _parse_confirm_ms(ctx: click.Context, param: click.Parameter, value: str | None) -> int | None:
-    from agent.protocol.ops.exec_args import CONFIRM_MIN_MS
-
     if value is None:
         return None
     with as_usage_error(f"--confirm {value}"):
@@ -51,7 +49,7 @@ def _parse_confirm_ms(ctx: click.Context, param: click.Parameter, value: str | N
     return within_ms
 
 
-def confirm_option(help_text: str) -> Callable[[F], F]:
+def confirm_option[F: Callable[..., Any]](help_text: str) -> Callable[[F], F]:
     """Returns a decorator that adds --confirm. The option's value is in milliseconds, or None if it is omitted."""
     return click.option("--confirm", callback=_parse_confirm_ms, metavar="DURATION", help=help_text)
 
@@ -110,9 +108,6 @@ def confirm(scope: Scope, ids: tuple[str, ...], force: bool) -> int:
 
 
 async def _confirm(scope: Scope, ids: Sequence[str], force: bool) -> int:
-    from tui.cli.mesh_client import attach_to_meshes
-    from tui.ops.confirm import confirm_changes, signed_by
-
     async with await attach_to_meshes(scope) as client:
         listing = await _read_pending(client, ids)
         _print_gaps(listing)  # Print these first, because an unknown id may be pending on one of those hosts.
@@ -211,8 +206,6 @@ def _select_changes(
 
 def _recent_rollback_lines(audit: Sequence[AuditRecord], now_ms: int) -> list[str]:
     """Returns a line for each of the latest rollbacks, to explain why nothing is left to confirm."""
-    from agent.views.lists.audit import AuditRow
-
     recent = [row for row in audit if row["op"] == "undo" and now_ms - row["at_ms"] < RECENT_ROLLBACK_MS]
     undos = [AuditRow(row, 0.0) for row in recent]
     return [
@@ -231,8 +224,6 @@ def _print_pending(scope: Scope, pending: Sequence[ListedUnconfirmed]) -> int:
 
 def _change_lines(rows: Sequence[ListedUnconfirmed]) -> list[str]:
     """Returns one line per pending change, with its nodes and the time until its rollback."""
-    from agent.text.formatting import countdown
-
     groups: dict[tuple[str, str, str, str | None], list[ListedUnconfirmed]] = {}
     for change in rows:
         groups.setdefault((change.id, change.op, change.what or "", change.by), []).append(change)

@@ -1,14 +1,11 @@
 """`qd copy`: copies files and folders to many hosts."""
 
-from __future__ import annotations
-
 import posixpath
 import re
 import shlex
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 
@@ -27,13 +24,13 @@ from tui.ops.condition import Condition, new_condition, with_condition
 from tui.ops.op_result import exit_status
 from tui.ops.scope import Scope, print_notice
 from tui.prompts import dialogue
-
-if TYPE_CHECKING:
-    from agent.protocol.api.commands import CopiedFile
-    from tui.keys.signers import Fields
-    from tui.ops.copy_hosts import Copier, HostCopy
-    from tui.ops.copy_source import CopySource
-    from tui.ops.sender import Target
+lazy from agent.protocol.api.commands import CopiedFile
+lazy from tui.cli.commands.storage.artifacts import Progress
+lazy from tui.keys.signers import Fields
+lazy from tui.ops.copy_diff import diff_lines
+lazy from tui.ops.copy_hosts import Copier, HostCopy
+lazy from tui.ops.copy_source import CopySource
+lazy from tui.ops.sender import Target
 
 JSON_KEYS = (
     "node", "file", "path", "result", "reason", "took_ms", "created", "open_to_all", "link_to", "link_kept",
@@ -204,9 +201,6 @@ def _usage_hint(sources: Sequence[str], remote: str) -> str:
 
 
 async def _copy(scope: Scope, selectors: Sequence[str], request: CopyRequest) -> int:
-    from tui.ops.copy_hosts import Copier
-    from tui.ops.copy_source import CopySource
-
     source = CopySource(request.local_paths())
     is_dry_run = scope.options["dry_run"]
     async with scope.resolver() as resolver:
@@ -253,8 +247,6 @@ def _summary(request: CopyRequest) -> str:
 
 
 async def _copy_with_progress(copier: Copier, targets: Sequence[Target], in_turn: bool) -> list[HostCopy]:
-    from tui.cli.commands.storage.artifacts import Progress
-
     label = targets[0].name if len(targets) == 1 else counted(len(targets), "host")
     progress = Progress(f"copying to {label}", copier.source.size * len(targets))
     total = 0
@@ -271,8 +263,6 @@ async def _copy_with_progress(copier: Copier, targets: Sequence[Target], in_turn
 
 def _diff(request: CopyRequest, source: CopySource, hosts: Sequence[HostCopy]) -> list[str]:
     """Returns the diff that the copy would apply to each host. Hosts with the same diff share a heading."""
-    from tui.ops.copy_diff import diff_lines
-
     names_by_diff: dict[tuple[str, ...], list[str]] = {}
     for host in hosts:
         if host.is_done:
@@ -308,8 +298,6 @@ def _json_rows(
     request: CopyRequest, source: CopySource, hosts: Sequence[HostCopy], is_dry_run: bool
 ) -> Iterator[dict[str, object]]:
     """Yields a row for each file and host."""
-    from tui.ops.copy_diff import diff_lines
-
     names = _reported_names(source)
     root = Path(str(request.fields()["path"]))
     for name in names:

@@ -1,10 +1,7 @@
 """`qd images`: lists the images of running containers, and updates or rolls them back in a rolling job."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
-from typing import TYPE_CHECKING
 
 import click
 
@@ -20,10 +17,9 @@ from tui.cli.targets import Selection, select_targets
 from tui.exit_codes import FAILED, OK, USAGE, Fail, as_usage_error
 from tui.model.ops.job_plan import JobOptions
 from tui.ops.scope import Scope
-
-if TYPE_CHECKING:
-    from tui.ops.prepare import Prepared
-    from tui.ops.sender import Target
+lazy from tui.ops.prepare import JobOperation, Prepared
+lazy from tui.ops.prepare.images import image_fields
+lazy from tui.ops.sender import Target
 
 
 @click.group(cls=ListGroup)
@@ -101,9 +97,6 @@ def rollback(scope: Scope, names: tuple[str, ...], settle: int | None) -> int:
 async def _change_images(
     scope: Scope, names: Sequence[str], settle_ms: int | None, *, is_rollback: bool
 ) -> int:
-    from tui.ops.prepare import JobOperation
-    from tui.ops.prepare.images import image_fields
-
     verb = "images rollback" if is_rollback else "images update"
     selectors = _selectors_by_pattern(names, is_rollback)
     is_dry_run = bool(scope.options["dry_run"])

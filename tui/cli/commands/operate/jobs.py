@@ -1,7 +1,5 @@
 """`qd jobs`: lists, pauses, resumes and cancels the rolling jobs of a mesh."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 
@@ -20,6 +18,13 @@ from tui.client.dial.reconnect import retry_on_lost_link
 from tui.exit_codes import OK
 from tui.ops.one_version import require_upgraded
 from tui.ops.scope import Scope, print_notice
+lazy from agent.views.lists.jobs import JobRow, hosts_lines
+lazy from discovery.text import clean
+lazy from tui.cli.text_table import table
+lazy from tui.model.ops.job_plan import cancel_warnings, summary
+lazy from tui.ops.job_client import change_fields, find_job
+lazy from tui.ops.prepare import JobControlOperation
+lazy from tui.ops.sender import Target
 
 job_argument = click.argument("job", metavar="ID")
 
@@ -62,12 +67,6 @@ def show(scope: Scope, job: str) -> None:
 
 @retry_on_lost_link
 async def _show(scope: Scope, text: str) -> None:
-    from agent.views.lists.jobs import hosts_lines
-    from discovery.text import clean
-    from tui.cli.text_table import table
-    from tui.model.ops.job_plan import summary
-    from tui.ops.job_client import find_job
-
     async with await attach_to_meshes(scope) as client:
         job = await find_job(client, text)
     if scope.json:
@@ -136,12 +135,6 @@ async def _control_job(scope: Scope, verb: str, text: str, retry: bool = False) 
 
     `verb` is `job_pause`, `job_resume` or `job_cancel`. A resumed job skips its failed hosts, unless `retry` is set.
     """
-    from agent.views.lists.jobs import JobRow
-    from tui.model.ops.job_plan import cancel_warnings
-    from tui.ops.job_client import change_fields, find_job
-    from tui.ops.prepare import JobControlOperation
-    from tui.ops.sender import Target
-
     async with await attach_to_meshes(scope) as meshes:
         job = await find_job(meshes, text)
         client = await meshes.in_mesh(job.mesh or meshes.mesh)

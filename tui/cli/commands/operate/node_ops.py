@@ -1,12 +1,9 @@
 """Commands that change the state of nodes, such as `qd drain`, `qd cordon` and `qd update`."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 import click
 
@@ -32,12 +29,18 @@ from tui.cli.targets import Selection, require_names, select_targets
 from tui.exit_codes import OK, USAGE, Fail, as_usage_error
 from tui.ops.op_result import SUCCESS_RESULTS, OpResult
 from tui.ops.scope import Scope, print_notice
-
-if TYPE_CHECKING:
-    from agent.protocol.api.node_page import NodePage
-    from tui.keys.signers import Fields
-    from tui.model.ops.blast_radius import Forecast
-    from tui.ops.sender import Target, TargetResolver
+lazy from agent.protocol.api.node_page import NodePage
+lazy from agent.protocol.ops.message import VERBS
+lazy from agent.text.quantities import duration_ms
+lazy from tui.keys.signers import Fields
+lazy from tui.model.ops.blast_radius import Forecast
+lazy from tui.ops.admit_nodes import admit_after_upgrade
+lazy from tui.ops.prepare import NodeOperation
+lazy from tui.ops.prepare.confirmations import order_confirmation
+lazy from tui.ops.prepare.forecasts import mute_text
+lazy from tui.ops.rolling import RollingOp
+lazy from tui.ops.sender import OpSender, Target, TargetResolver
+lazy from tui.ops.wait_for_state import wait_for
 
 logger = logging.getLogger(__name__)
 
@@ -106,8 +109,6 @@ def drain(
 
 def _take_out(verb: str, scope: Scope, fields: Fields, nodes: Sequence[str], order_ms: int | None) -> int:
     """Starts a drain or maintenance. Prints how long alerts are muted, unless a preview has already shown that."""
-    from tui.ops.prepare.forecasts import mute_text
-
     status = run_async(act_on_nodes(verb, scope, fields, nodes, order_ms))
     had_preview = scope.options["dry_run"] or needs_confirmation(scope)
     if status == OK and not had_preview and not scope.json and "for_ms" not in fields:
@@ -117,8 +118,6 @@ def _take_out(verb: str, scope: Scope, fields: Fields, nodes: Sequence[str], ord
 
 def _downtime_fields(scope: Scope, verb: str, reason: str | None, duration: str | None) -> Fields:
     """Returns the arguments of an op that takes a node out of service."""
-    from agent.text.quantities import duration_ms
-
     fields = reason_field(verb, reason)
     deadline = scope.options.get("deadline")
     if deadline is not None:
@@ -147,8 +146,6 @@ def update(scope: Scope, nodes: tuple[str, ...], order_ms: int | None) -> int:
     Example:
       qd update web-1 web-2
     """
-    from tui.ops.admit_nodes import admit_after_upgrade
-
     status = run_async(act_on_nodes("update", scope, {}, nodes, order_ms))
     if status == OK and not scope.options["dry_run"]:
         run_async(admit_after_upgrade(scope, scope.timeout_s))
@@ -330,8 +327,6 @@ async def act_on_nodes(
     With `order_ms` (--when-back), the op is queued for offline nodes and expires after that time.
     `on_done` is called with the id of each node that completed the op.
     """
-    from agent.protocol.ops.message import VERBS
-
     state = scope.options["wait"]
     if state in DAEMON_STATES:
         advice = "use a node state, such as alive or drained"
@@ -404,16 +399,12 @@ def _announce_queueing(scope: Scope, verb: str, offline_names: Sequence[str]) ->
     if scope.options["dry_run"]:
         print_notice(f"{', '.join(offline_names)}: away; {verb.replace('_', ' ')} would wait for the host")
     elif needs_confirmation(scope):
-        from tui.ops.prepare.confirmations import order_confirmation
-
         require_yes(order_confirmation(verb, offline_names))
 
 
 async def _forecast(
     resolver: TargetResolver, verb: str, selection: Selection, fields: Fields, is_rolling: bool
 ) -> Forecast:
-    from tui.ops.prepare import NodeOperation
-
     targets = selection.targets
     operation = NodeOperation(verb, [target.id for target in targets], fields, at_once=not is_rolling)
     return (await prepare_for(resolver, operation, targets, selection.host_filter)).forecast
@@ -451,8 +442,6 @@ async def _wait_for_state(
     scope: Scope, verb: str, sent: Sequence[tuple[Target, OpResult]], deadline_s: float
 ) -> int:
     """Waits until each node that may have accepted the op has the state of --wait. Returns the exit status."""
-    from tui.ops.wait_for_state import wait_for
-
     state = scope.options["wait"]
     if state is None:
         return OK
@@ -475,9 +464,6 @@ async def _send_rolling(
     The node that this client is connected to goes last. Prints each result immediately, and returns the results in the
     order of `targets`.
     """
-    from tui.ops.rolling import RollingOp
-    from tui.ops.sender import OpSender
-
     signer = await scope.signer()
     results: dict[str, OpResult] = {}
 

@@ -1,7 +1,5 @@
 """`qd orders`: lists and withdraws the commands that are queued for offline hosts."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import click
@@ -16,6 +14,7 @@ from tui.cli.row_selection import ListArguments, RowSelection, own_node
 from tui.cli.send_op import report, send_op
 from tui.ops.find_by_id import find_id, ids_like
 from tui.ops.scope import Scope
+lazy from tui.ops.sender import Target
 
 WITHDRAW = "withdraw_order"
 
@@ -53,8 +52,6 @@ def withdraw(scope: Scope, ids: tuple[str, ...]) -> int:
 
 
 async def _withdraw(scope: Scope, ids: Sequence[str]) -> int:
-    from tui.ops.sender import Target
-
     async with await attach_to_meshes(scope) as client:
         rows = (await client.fetch(ORDERS)).rows
         ops = []

@@ -1,12 +1,9 @@
 """`qd patches` and `qd patch`: list the pending package upgrades of hosts, and install them in a rolling job."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterator, Sequence
 from functools import partial
-from typing import TYPE_CHECKING
 
 import click
 import msgspec
@@ -24,10 +21,9 @@ from tui.cli.lists import print_list, read_list, report_missing
 from tui.cli.row_selection import ListArguments, RowSelection
 from tui.model.ops.job_plan import JobOptions
 from tui.ops.scope import Scope, print_notice
-
-if TYPE_CHECKING:
-    from tui.ops.prepare import Prepared
-    from tui.ops.sender import Target
+lazy from tui.cli.text_table import list_table, table
+lazy from tui.ops.prepare import Prepared
+lazy from tui.ops.sender import Target
 
 SCAN_TIMEOUT_S = 120.0
 """Maximum wait for hosts to finish scanning their packages."""
@@ -55,8 +51,6 @@ def patches(scope: Scope, selection: RowSelection, refresh: bool) -> int:
     status = print_list(scope, PATCHES, listing, selection)
     hosts = listing.rows
     if selection.hosts and len(hosts) == 1 and hosts[0].packages and not scope.json:
-        from tui.cli.text_table import table
-
         cells = [
             [package.name, package.before or "", package.to, "yes" if package.security else ""]
             for package in hosts[0].packages
@@ -135,8 +129,6 @@ async def _preview(
     scope: Scope, security: bool, reboot: str, prepared: Prepared, batches: list[list[Target]]
 ) -> int:
     """Prints the dry run of `qd patch`: the plan, and each host's upgrades according to its current package lists."""
-    from tui.cli.text_table import list_table
-
     batch_numbers = {target.id: number for number, batch in enumerate(batches, 1) for target in batch}
     listing = await read_patches(scope, list(batch_numbers), forecast=True)
     listing.rows.sort(key=lambda host: list(batch_numbers).index(str(host.node_id)))

@@ -1,7 +1,5 @@
 """`qd stop HOST/pid:N`: stops processes."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time

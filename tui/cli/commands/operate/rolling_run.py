@@ -1,13 +1,11 @@
 """`qd reboot`, and the code that starts and follows rolling jobs, which process hosts one batch at a time."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -34,21 +32,20 @@ from tui.exit_codes import FAILED, OK, TIMED_OUT, UNREACHABLE, USAGE, Fail, as_u
 from tui.model.ops.job_plan import JobOptions, job_fields
 from tui.ops.op_result import exit_status
 from tui.ops.scope import Scope, print_notice
+lazy from agent.protocol.lists.jobs import JobHost, ListedJob
+lazy from discovery.errors import Refused
+lazy from tui.cli.targets import Selection
+lazy from tui.client.client import Client
+lazy from tui.keys.signers import Fields
+lazy from tui.model.ops.job_plan import host_text, state_text, summary
+lazy from tui.ops.exec_output import CollectedOutput, PrintedOutput
+lazy from tui.ops.job_client import JobFollower
+lazy from tui.ops.prepare import JobOperation, Prepared
+lazy from tui.ops.prepare.jobs import ONE_MESH, JobRefused
+lazy from tui.ops.sender import Target, TargetResolver
 
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from agent.protocol.lists.jobs import JobHost, ListedJob
-    from discovery.errors import Refused
-    from tui.cli.targets import Selection
-    from tui.client.client import Client
-    from tui.keys.signers import Fields
-    from tui.ops.job_client import JobFollower
-    from tui.ops.prepare import JobOperation, Prepared
-    from tui.ops.sender import Target, TargetResolver
-
-    Command = Callable[..., Any]
-    Preview = Callable[[Prepared, list[list[Target]]], Awaitable[int]]
+type Command = Callable[..., Any]
+type Preview = Callable[[Prepared, list[list[Target]]], Awaitable[int]]
 
 JSON_KEYS = (
     "node", "result", "status", "stdout", "stderr", "took_ms", "drained", "rebooted", "reason", "code", "op_id",
@@ -132,8 +129,6 @@ async def run_rolling(
     `fields` describes the work on each host: the arguments of `qd run`, a `patch` entry, or at most `force` for a reboot.
     Passing `preview` makes this a dry run, which only calls `preview(prepared job, batches of hosts)`.
     """
-    from tui.ops.prepare import JobOperation
-
     if preview is None and scope.options.get("dry_run"):
         preview = partial(_print_plan, scope)
     operation = JobOperation(fields, options, ())
@@ -152,8 +147,6 @@ async def run_job(
     preview: Preview | None,
 ) -> int:
     """Confirms, starts and follows a job on the selected hosts, as `run_rolling` describes."""
-    from tui.ops.prepare.jobs import JobRefused
-
     verb = operation.verb
     targets = await _job_targets(resolver, verb, selection)
     client = targets[0].client
@@ -190,8 +183,6 @@ async def run_job(
 
 async def _job_targets(resolver: TargetResolver, verb: str, selection: Selection) -> list[Target]:
     """Returns the hosts of a job. Raises Fail unless all names were resolved and all hosts are in the client's mesh."""
-    from tui.ops.prepare.jobs import ONE_MESH
-
     targets = await targets_via_own_mesh(resolver, selection)
     if selection.missed:
         raise Fail(max(name.status for name in selection.missed), f"{verb}: nothing was started")
@@ -203,8 +194,6 @@ async def _job_targets(resolver: TargetResolver, verb: str, selection: Selection
 
 async def _start_job(scope: Scope, verb: str, client: Client, job: Fields, host_count: int) -> str:
     """Submits the job to the client's agent, and returns the job's id. Raises Fail if the job isn't accepted."""
-    from tui.ops.sender import Target
-
     (result,) = await send_op(scope, "job", [(Target.agent(client), job)])
     status = exit_status(result)
     if status:
@@ -235,9 +224,6 @@ async def _follow_job(
     scope: Scope, resolver: TargetResolver, client: Client, job_id: str, targets: Sequence[Target]
 ) -> int:
     """Prints the job's progress and summary, and returns the exit status. Ctrl+C leaves the job running."""
-    from tui.model.ops.job_plan import summary
-    from tui.ops.job_client import JobFollower
-
     follower = JobFollower(job_id, client, lambda: resolver.connected_client(targets[0]))
     printer = _JobPrinter(follower, targets, as_json=scope.json)
     try:
@@ -260,8 +246,6 @@ class _JobPrinter:
     """Prints each host's progress and output during a job. With `as_json`, stores the output in `collected` instead."""
 
     def __init__(self, follower: JobFollower, targets: Sequence[Target], *, as_json: bool) -> None:
-        from tui.ops.exec_output import CollectedOutput, PrintedOutput
-
         self.collected = CollectedOutput(len(targets))
         self._printed = PrintedOutput([target.name for target in targets], sys.stdout, use_colours())
         self._follower = follower
@@ -272,8 +256,6 @@ class _JobPrinter:
 
     async def run(self) -> ListedJob:
         """Prints updates until the job ends, and returns the finished job."""
-        from tui.model.ops.job_plan import state_text
-
         job: ListedJob | None = None
         writer = None if self._as_json else asyncio.create_task(self._printed.write())
         try:
@@ -296,8 +278,6 @@ class _JobPrinter:
 
     async def _print_host(self, host: JobHost) -> None:
         """Prints a host's progress if it has changed, and the host's output once the host has finished."""
-        from tui.model.ops.job_plan import host_text
-
         node_id = host.node_id
         text = host_text(host)
         if host.stage is None or self._last_texts.get(node_id) == text:

@@ -1,12 +1,9 @@
 """`qd run`: runs one program on many hosts and prints the output host by host."""
 
-from __future__ import annotations
-
 import asyncio
 import shlex
 import sys
-from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 
 import click
 
@@ -25,14 +22,14 @@ from tui.model.ops.job_plan import JobOptions
 from tui.ops.condition import Condition, new_condition, with_condition
 from tui.ops.op_result import exit_status
 from tui.ops.scope import Scope, print_notice
+lazy from tui.model.ops.output_mux import summary
+lazy from tui.ops.access_probe import probe_access
+lazy from tui.ops.exec_many import MAX_CONCURRENT_STARTS, ExecResult, OnItem, exec_on, exec_on_all
+lazy from tui.ops.exec_output import CollectedOutput, PrintedOutput
+lazy from tui.ops.sender import Target
+lazy from tui.ops.wait_for_state import wait_for
 
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from tui.ops.exec_many import ExecResult, OnItem
-    from tui.ops.sender import Target
-
-    RunOne = Callable[[Target, OnItem, asyncio.Semaphore], Awaitable[ExecResult]]
+type RunOne = Callable[[Target, OnItem, asyncio.Semaphore], Awaitable[ExecResult]]
 
 DEFAULT_PARALLEL = 64
 WAIT_TIMEOUT_S = 600.0
@@ -186,9 +183,6 @@ async def _run(
     parallel: int,
     condition: Condition | None,
 ) -> int:
-    from tui.ops.access_probe import probe_access
-    from tui.ops.exec_many import exec_on
-
     async with scope.resolver() as resolver:
         selection = await select_targets(resolver, "run", selectors, scope.mesh, effect=Effect.RUN_PROGRAMS)
         targets = await targets_via_own_mesh(resolver, selection)
@@ -234,7 +228,6 @@ async def _wait_for_restart(
     scope: Scope, state: str, targets: Sequence[Target], outcomes: Sequence[ExecResult]
 ) -> None:
     """Waits until each node that didn't refuse the command has restarted and has `state`. Sets `wait` in its result."""
-    from tui.ops.wait_for_state import wait_for
 
     async def wait(target: Target, outcome: ExecResult) -> None:
         reached = await wait_for(scope, target, state, WAIT_TIMEOUT_S, restarted=True)
@@ -250,10 +243,6 @@ async def _wait_for_restart(
 
 async def _print_output(run_one: RunOne, targets: Sequence[Target], parallel: int) -> list[ExecResult]:
     """Runs the program on all targets, streams the output, and prints a summary."""
-    from tui.model.ops.output_mux import summary
-    from tui.ops.exec_many import MAX_CONCURRENT_STARTS, exec_on_all
-    from tui.ops.exec_output import PrintedOutput
-
     output = PrintedOutput([target.name for target in targets], sys.stdout, use_colours())
     start_slots = asyncio.Semaphore(MAX_CONCURRENT_STARTS)
 
@@ -279,9 +268,6 @@ async def _print_json(
     run_one: RunOne, targets: Sequence[Target], missed: list[UnresolvedName], parallel: int
 ) -> list[ExecResult]:
     """Runs the program and prints one JSON document at the end."""
-    from tui.ops.exec_many import MAX_CONCURRENT_STARTS, exec_on_all
-    from tui.ops.exec_output import CollectedOutput
-
     output = CollectedOutput(len(targets))
     start_slots = asyncio.Semaphore(MAX_CONCURRENT_STARTS)
 

@@ -1,12 +1,9 @@
 """`qd start`, `stop`, `restart`, `reload`, `enable` and `disable`: control units, containers and daemons."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 import click
 
@@ -26,10 +23,13 @@ from tui.exit_codes import USAGE, Fail
 from tui.ops.op_result import SUCCESS_RESULTS, OpResult, skipped_result
 from tui.ops.scope import Scope
 from tui.ops.service_wait import RestartTurns, read_service_row, wait_for_service
-
-if TYPE_CHECKING:
-    from tui.model.ops.blast_radius import Forecast
-    from tui.ops.sender import Target, TargetResolver
+lazy from tui.cli.commands.operate.process_ops import stop_processes
+lazy from tui.model.ops.blast_radius import Forecast
+lazy from tui.model.ops.service_ref import is_named, parse_service_ref
+lazy from tui.model.services.compose_projects import VERBS_NEEDING_DEPENDENCIES, operation_stages
+lazy from tui.ops.containers import PROJECT_PREFIX, find_project
+lazy from tui.ops.prepare import ServiceOperation, ServiceTarget
+lazy from tui.ops.sender import Target, TargetResolver
 
 WAIT_HELP = "Wait until the service is running or stopped."
 UNIT_OPTIONS = ("dry_run", "yes", "timeout")
@@ -78,8 +78,6 @@ def stop(scope: Scope, names: tuple[str, ...], signal: str | None) -> int:
       qd stop web-1/pid:1749 --signal KILL
     """
     if any("/pid:" in name for name in names):
-        from tui.cli.commands.operate.process_ops import stop_processes
-
         return run_async(stop_processes(scope, names, signal or "TERM"))
     if signal is not None:
         raise Fail(USAGE, "stop: --signal applies only to processes; name one as HOST/pid:N")
@@ -154,9 +152,6 @@ class _ServiceResolver:
         self._projects: dict[tuple[str, str], list[Target]] = {}
 
     async def resolve(self, text: str) -> Target:
-        from tui.model.ops.service_ref import parse_service_ref
-        from tui.ops.containers import PROJECT_PREFIX, find_project
-
         reference = parse_service_ref(text)
         node = await self._resolver.resolve(reference.node)
         if node.row is not None and node.row.read_only:
@@ -221,7 +216,6 @@ async def _send_stages(
     If a container fails, later containers of its Compose project are skipped when the operation needs their dependencies
     to be running. After a failed restart or reload, the remaining hosts are skipped too.
     """
-    from tui.model.services.compose_projects import VERBS_NEEDING_DEPENDENCIES
 
     def project_of(target: Target) -> tuple[str, str | None]:
         return target.id, services.project_names.get(target.name)
@@ -252,8 +246,6 @@ async def _act_on_services(verb: str, scope: Scope, names: Sequence[str]) -> int
     A Compose project expands to its containers, which are handled in stages according to their start order. With
     --wait, each service whose operation succeeded is then polled until it has the requested state.
     """
-    from tui.model.services.compose_projects import operation_stages
-
     state: str | None = scope.options.get("wait")
     if state is not None and state not in DAEMON_STATES:
         raise Fail(USAGE, f"{verb}: --wait {state}: this is a node state; use {' or '.join(DAEMON_STATES)}")
@@ -301,8 +293,6 @@ async def _forecast(
     resolver: TargetResolver, verb: str, targets: Sequence[Target], op_names: Mapping[str, str]
 ) -> Forecast:
     """Returns the predicted effects of the op, based on the current state of each service."""
-    from tui.model.ops.service_ref import is_named
-    from tui.ops.prepare import ServiceOperation, ServiceTarget
 
     async def read_service(target: Target) -> ServiceTarget:
         name = op_names[target.name]

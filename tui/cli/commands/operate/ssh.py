@@ -1,12 +1,9 @@
 """`qd ssh`, `qd connect`: a shell on a node's host, directly or through the mesh."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os
 import threading
-from typing import TYPE_CHECKING
 
 import click
 
@@ -16,12 +13,14 @@ from tui.cli.common import cancel_tasks, complete_node_names, run_async, scoped
 from tui.cli.help_layout import QdCommand
 from tui.exit_codes import USAGE, Fail
 from tui.ops.scope import Scope
-
-if TYPE_CHECKING:
-    from discovery.links import Tunnel
-    from tui.client.client import Client
-    from tui.client.shells.host_shell import SshRoute
-    from tui.ops.sender import TargetResolver
+lazy from discovery.links import Tunnel
+lazy from tui.client.all_nodes import list_all_nodes
+lazy from tui.client.client import Client
+lazy from tui.client.shells.container_shell import exec_command
+lazy from tui.client.shells.host_shell import SshRoute, find_route, open_sshd_tunnel, route_of_deploy
+lazy from tui.keys.known_hosts import KnownHosts
+lazy from tui.ops.containers import find_container
+lazy from tui.ops.sender import TargetResolver
 
 logger = logging.getLogger(__name__)
 
@@ -84,8 +83,6 @@ def ssh(scope: Scope, node: str, words: tuple[str, ...]) -> int:
       qd ssh root@web-1
       qd ssh web-1/shop-db-1
     """
-    from tui.client.shells.container_shell import exec_command
-
     destination, slash, container = node.partition("/")
     user, _, name = destination.rpartition("@")
     container = container.removeprefix("container:")
@@ -106,10 +103,6 @@ def ssh(scope: Scope, node: str, words: tuple[str, ...]) -> int:
 
 async def _find_destination(scope: Scope, text: str, container: str) -> tuple[SshRoute, str, str | None]:
     """Returns (ssh route to the host, container's full name, container engine). Without a container: (route, "", None)."""
-    from tui.client.shells.host_shell import find_route, route_of_deploy
-    from tui.keys.known_hosts import KnownHosts
-    from tui.ops.containers import find_container
-
     try:
         async with scope.resolver() as resolver:
             client, row = await _find_node(resolver, text)
@@ -132,8 +125,6 @@ async def _find_destination(scope: Scope, text: str, container: str) -> tuple[Ss
 
 async def _find_node(resolver: TargetResolver, text: str) -> tuple[Client, ListedNode]:
     """Returns (client, row) for the named node, even if its agent is offline, because sshd may still be running."""
-    from tui.client.all_nodes import list_all_nodes
-
     try:
         target = await resolver.via_own_mesh(await resolver.resolve(text))
         if target.row is None:
@@ -163,8 +154,6 @@ def connect(scope: Scope, node: str) -> None:
 
 
 async def _connect(scope: Scope, text: str) -> None:
-    from tui.client.shells.host_shell import open_sshd_tunnel
-
     async with scope.resolver() as resolver:
         target = await resolver.via_own_mesh(await resolver.resolve(text))
         tunnel = await open_sshd_tunnel(target.client, target.id)

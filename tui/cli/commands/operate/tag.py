@@ -1,7 +1,5 @@
 """`qd tag`: adds, changes and removes the tags of running nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 
@@ -13,6 +11,8 @@ from tui.cli.help_layout import QdCommand
 from tui.exit_codes import USAGE, Fail
 from tui.keys.known_hosts import KnownHosts
 from tui.ops.scope import Scope
+lazy from agent.protocol.settings.config import resolve
+lazy from agent.protocol.settings.options import AGENT_OPTIONS
 
 FILTER_PREFIX = "tag."
 """Prefix of a filter such as tag.zone=a, which selects nodes. All other arguments with `=` are tags to set."""
@@ -52,9 +52,6 @@ def tag(scope: Scope, words: tuple[str, ...], untag: tuple[str, ...]) -> int:
 
 def parse_tag_arguments(assignments: Sequence[str], untag: Sequence[str]) -> dict[str, str]:
     """Parses KEY=VALUE arguments with the agent's rules. Raises Fail if an `untag` key has a value or is also set."""
-    from agent.protocol.settings.config import resolve
-    from agent.protocol.settings.options import AGENT_OPTIONS
-
     options = [option for option in AGENT_OPTIONS if option.name == "tag"]
     tags = dict(resolve(options, {"tag": tuple(assignments)}, None, {})["tag"]) if assignments else {}
     for key in untag:

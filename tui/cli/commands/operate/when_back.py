@@ -1,10 +1,8 @@
 """The --when-back option, which queues a command for offline hosts to run when they return."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -15,10 +13,8 @@ from tui.cli.targets import selects_group
 from tui.exit_codes import USAGE, Fail, as_usage_error
 from tui.ops.op_result import SUCCESS_RESULTS, OpResult
 from tui.ops.scope import Scope
-
-if TYPE_CHECKING:
-    from tui.keys.signers import Fields
-    from tui.ops.sender import Target, TargetResolver
+lazy from tui.keys.signers import Fields
+lazy from tui.ops.sender import Target, TargetResolver
 
 WHEN_BACK_HINT = "add --when-back to queue the command until the host is back"
 DEFAULT_UNTIL = "7d"

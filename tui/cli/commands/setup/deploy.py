@@ -1,15 +1,14 @@
 """`qd deploy`: adds hosts to a mesh, or upgrades them, over the operator's own ssh."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Sequence
 from contextlib import AsyncExitStack, nullcontext
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
+from agent.protocol.settings.options import DEFAULT_KIND
 from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError, Refused
 from discovery.wording import some_names
@@ -17,17 +16,31 @@ from tui.cli.commands.operate.tag import parse_tag_arguments
 from tui.cli.commands.setup.host_logins import hosts_argument, inspect_hosts, print_results
 from tui.cli.common import needs_confirmation, run_async, scoped
 from tui.cli.help_layout import QdCommand
-from tui.deploy.plan.node_settings import KIND, choose_settings
 from tui.deploy.ssh.host_task import gather_successful, host_tasks
 from tui.exit_codes import FAILED, USAGE, Fail
 from tui.ops.scope import Scope, print_notice, suggest_mesh
 from tui.prompts import ask_yes, dialogue
-
-if TYPE_CHECKING:
-    from tui.deploy.mesh.console_keys import ConsoleKeys
-    from tui.deploy.mesh.membership import MeshMembership
-    from tui.deploy.plan.planned_host import PlannedHost
-    from tui.deploy.procedure import RunningHost
+lazy from agent.mesh.admission.genesis_file import first_operators
+lazy from agent.protocol.settings.config import resolve
+lazy from agent.protocol.settings.options import AGENT_OPTIONS
+lazy from discovery.member import addr_text
+lazy from tui.cli.commands.alerting.contacts import warn_of_alert_gap
+lazy from tui.deploy.admissions import Admissions
+lazy from tui.deploy.forecasts.access_warnings import check_access, warn_of_former_keys
+lazy from tui.deploy.forecasts.missing_tools import offer_tools, set_up_tools
+lazy from tui.deploy.forecasts.old_hosts import require_all_old_hosts
+lazy from tui.deploy.forecasts.unrouted_rules import name_unrouted_rules
+lazy from tui.deploy.mesh.console_keys import ConsoleKeys
+lazy from tui.deploy.mesh.first_admin import found_mesh
+lazy from tui.deploy.mesh.membership import MeshMembership
+lazy from tui.deploy.mode_change import plan_modes
+lazy from tui.deploy.plan.node_settings import choose_settings
+lazy from tui.deploy.plan.planned_host import PlannedHost
+lazy from tui.deploy.plan.python_choice import Planner
+lazy from tui.deploy.procedure import RunningHost, install, preview, target_mesh
+lazy from tui.deploy.rename import rename, warn_of_old_name
+lazy from tui.deploy.secrets_forecast import forecast_secrets
+lazy from tui.ops.one_version import require_upgraded
 
 logger = logging.getLogger(__name__)
 
@@ -37,8 +50,8 @@ logger = logging.getLogger(__name__)
 @click.option(
     "--kind",
     metavar="KIND",
-    help=f"Kind of the new nodes: {KIND}, gateway (preferred for relaying connections), or a custom name. "
-    f"Default: {KIND}.",
+    help=f"Kind of the new nodes: {DEFAULT_KIND}, gateway (preferred for relaying connections), or a custom name. "
+    f"Default: {DEFAULT_KIND}.",
 )
 @click.option(
     "--name",
@@ -145,9 +158,6 @@ def _parse_agent_options(**settings: Any) -> dict[str, Any]:
 
     Ignores variables such as QD_KIND and config.toml, because they configure this machine and not the target hosts.
     """
-    from agent.protocol.settings.config import resolve
-    from agent.protocol.settings.options import AGENT_OPTIONS
-
     options = [option for option in AGENT_OPTIONS if option.name in settings]
     values = resolve(options, settings, None, {})
     return {key: values[key] if settings[key] else None for key in settings}
@@ -155,8 +165,6 @@ def _parse_agent_options(**settings: Any) -> dict[str, Any]:
 
 def _parse_metrics(text: str | None) -> str | None:
     """Returns the hosts' setting for --metrics: an address, "" to remove the setting, or None to leave it unchanged."""
-    from discovery.member import addr_text
-
     if text is None:
         return None
     if text == "off":
@@ -184,21 +192,6 @@ async def _deploy(scope: Scope, hosts: Sequence[str], settings: dict[str, Any], 
     tasks = host_tasks(hosts)
     _check_usage(scope, settings, len(tasks))
     print_notice(f"connecting to {some_names(task.row['host'] for task in tasks)}")  # before the slow imports
-
-    from agent.mesh.admission.genesis_file import first_operators
-    from tui.deploy.admissions import Admissions
-    from tui.deploy.forecasts.access_warnings import check_access, warn_of_former_keys
-    from tui.deploy.forecasts.missing_tools import offer_tools, set_up_tools
-    from tui.deploy.forecasts.old_hosts import require_all_old_hosts
-    from tui.deploy.forecasts.unrouted_rules import name_unrouted_rules
-    from tui.deploy.mesh.console_keys import ConsoleKeys
-    from tui.deploy.mesh.first_admin import found_mesh
-    from tui.deploy.mesh.membership import MeshMembership
-    from tui.deploy.mode_change import plan_modes
-    from tui.deploy.plan.python_choice import Planner
-    from tui.deploy.procedure import install, preview, target_mesh
-    from tui.deploy.rename import rename, warn_of_old_name
-    from tui.deploy.secrets_forecast import forecast_secrets
 
     async with AsyncExitStack() as stack:
         inspected = await inspect_hosts(scope, tasks, stack)
@@ -294,8 +287,6 @@ async def _finish_setup(
     Authorizes the operator's ssh keys to open the console on the hosts, introduces the operator's meshes to each other,
     and suggests remaining setup, such as adding a contact for alerts.
     """
-    from tui.cli.commands.alerting.contacts import warn_of_alert_gap
-
     ssh_args = f"-p {running[0].port} operator@{running[0].plan.host.name}"
     await console_keys.grant(ssh_args, new_hosts=any(each.plan.host.is_new for each in running))
     await membership.introduce_meshes()
@@ -307,8 +298,6 @@ async def _finish_setup(
 
 
 async def _warn_of_unfinished_upgrade(membership: MeshMembership) -> None:
-    from tui.ops.one_version import require_upgraded
-
     rows = []
     with log_and_ignore(logger, "listing the nodes", QuarterdeckError):
         rows = await membership.rows()

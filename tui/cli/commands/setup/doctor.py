@@ -1,7 +1,5 @@
 """`qd doctor`: checks the local setup and its nodes, and prints each problem with its fix."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os
@@ -12,7 +10,7 @@ import struct
 import sys
 import time
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, NotRequired, TypedDict
+from typing import NotRequired, TypedDict
 
 import click
 import msgspec
@@ -33,9 +31,32 @@ from tui.cli.common import is_terminal, print_json, print_text, run_async, scope
 from tui.cli.help_layout import QdCommand
 from tui.exit_codes import FAILED, OK, UNREACHABLE, USAGE, Fail
 from tui.ops.scope import Scope
-
-if TYPE_CHECKING:
-    from tui.client.client import Client
+lazy from agent.protocol.ops.operators_file import Operators
+lazy from agent.protocol.settings.config import CONFIG_FILE, check_file, unknown_variables
+lazy from agent.protocol.unanswered import Unanswered
+lazy from agent.rpc.doctor.disk_check import disk_check
+lazy from agent.system.home.hanging import hanging_text, is_hanging
+lazy from agent.system.home.permissions import writable_by_others
+lazy from agent.system.install.build_id import fingerprint
+lazy from agent.system.install.interpreter import AgentPython
+lazy from agent.text.safe_text import pad
+lazy from discovery.lifecycle import CauseCode
+lazy from discovery.text import clean
+lazy from tui.client.all_nodes import list_all_nodes
+lazy from tui.client.attach import attach
+lazy from tui.client.client import Client
+lazy from tui.client.dial.connect import BUSY_TIMEOUT_S, attach_entry
+lazy from tui.client.dial.nearby_agents import is_mdns_off
+lazy from tui.client.dial.routes import SSH_ROUTES_MAX, is_agent_reachable_by_ssh
+lazy from tui.client.meshes.mesh_agent import no_agent_text
+lazy from tui.client.meshes.mesh_config import local_agents
+lazy from tui.deploy.bundle.python_builds import list_builds
+lazy from tui.deploy.bundle.python_check import is_deploy_target, python_problems
+lazy from tui.deploy.key_check import key_files
+lazy from tui.deploy.plan.python_choice import BUNDLED
+lazy from tui.deploy.self_test_check import self_test_verdict
+lazy from tui.keys.known_hosts import KnownHosts
+lazy from tui.model.agent_version import runs_other_version
 
 logger = logging.getLogger(__name__)
 
@@ -86,8 +107,6 @@ def doctor(scope: Scope, self_test: bool) -> int:
 
 
 async def _doctor(scope: Scope, self_test: bool) -> int:
-    from agent.system.install.build_id import fingerprint
-
     build = fingerprint()
     if self_test:
         checks = await _run_self_tests(scope)
@@ -113,9 +132,6 @@ async def _doctor(scope: Scope, self_test: bool) -> int:
 
 async def _run_self_tests(scope: Scope) -> list[Check]:
     """Runs the self-test on each locally running node, or only on the node that --via names."""
-    from tui.client.dial.connect import BUSY_TIMEOUT_S, attach_entry
-    from tui.client.meshes.mesh_agent import no_agent_text
-
     if scope.via is not None:
         async with await scope.attach() as client:
             return [await _run_self_test(client)]
@@ -130,8 +146,6 @@ async def _run_self_tests(scope: Scope) -> list[Check]:
 
 
 async def _run_self_test(client: Client) -> Check:
-    from tui.deploy.self_test_check import self_test_verdict
-
     try:
         result = await client.self_test()
     except Refused as error:
@@ -143,8 +157,6 @@ async def _run_self_test(client: Client) -> Check:
 
 async def _check_home(scope: Scope) -> list[Check]:
     """Checks the local setup, each local agent, and one remote agent of each mesh that has no local agent."""
-    from tui.client.meshes.mesh_config import local_agents
-
     home = scope.home
     meshes = _meshes_to_check(scope)
     entries = [entry for entry in local_agents(home, scope.mesh) if scope.mesh in (None, entry.mesh)]
@@ -161,8 +173,6 @@ async def _check_home(scope: Scope) -> list[Check]:
 
 def _meshes_to_check(scope: Scope) -> list[str]:
     """Returns the selected meshes that have known hosts. Without --mesh, skips those removed by `qd meshes forget`."""
-    from tui.keys.known_hosts import KnownHosts
-
     home = scope.home
     meshes = [mesh for mesh in KnownHosts(home).meshes() if scope.mesh in (None, mesh)]
     if scope.mesh is None:
@@ -176,8 +186,6 @@ def _meshes_to_check(scope: Scope) -> list[str]:
 
 async def _check_remote_agent(scope: Scope, mesh: str) -> list[Check]:
     """Checks the remote agent that commands for the mesh connect to. Skips a local agent, which is checked separately."""
-    from tui.client.attach import attach
-
     try:
         async with await attach(scope.home, None, mesh, scope.operator_key) as client:
             if client.entry is not None:
@@ -213,8 +221,6 @@ def local_checks(home: Home, entries: list[RunEntry], has_agent: bool = False) -
         _check_multicast(home),
     ]
     if not entries and not has_agent:
-        from tui.client.meshes.mesh_agent import no_agent_text
-
         advice = (
             "`qd deploy HOST` adds a host or finishes its setup without a local agent; `qd agent` starts one"
         )
@@ -229,8 +235,6 @@ def _check_keys(home: Home) -> list[Check]:
 
     A missing operator key is only a warning. The keys of individual nodes are reported only if they are unusable.
     """
-    from tui.deploy.key_check import key_files
-
     is_deployed = home == deployed_home()
     meshes = sorted(path.name for path in home.config.glob("meshes/*")) if is_deployed else home.meshes()
     if not meshes:
@@ -268,8 +272,6 @@ def _check_keys(home: Home) -> list[Check]:
 
 
 def _check_folders(home: Home) -> list[Check]:
-    from agent.system.home.permissions import writable_by_others
-
     checks = []
     for folder in writable_by_others(home):
         text = f"{folder}: others can write to it; run `chmod go-w {shlex.quote(str(folder))}`, or `qd init`"
@@ -278,15 +280,11 @@ def _check_folders(home: Home) -> list[Check]:
 
 
 def _check_disk(home: Home) -> Check:
-    from agent.rpc.doctor.disk_check import disk_check
-
     check = disk_check(home.state)
     return _result(check["what"], check["ok"], check["text"])
 
 
 def _check_operators(home: Home) -> Check:
-    from agent.protocol.ops.operators_file import Operators
-
     path = home.operators_file
     if not path.exists():
         effect = "only the mesh's operators can control the nodes on this machine"
@@ -298,8 +296,6 @@ def _check_operators(home: Home) -> Check:
 
 
 def _check_config(home: Home) -> Check:
-    from agent.protocol.settings.config import CONFIG_FILE, check_file
-
     path = home.config / CONFIG_FILE
     try:
         check_file(home.config)
@@ -317,8 +313,6 @@ def _check_config(home: Home) -> Check:
 
 
 def _check_environment() -> list[Check]:
-    from agent.protocol.settings.config import unknown_variables
-
     checks = []
     for name, nearest in unknown_variables():
         if name not in OTHER_VARIABLES | RUN_VARIABLES:
@@ -344,8 +338,6 @@ def _check_ports() -> Check:
 
 def _check_multicast(home: Home) -> Check:
     """Checks that the multicast groups of mDNS can be joined, unless mDNS is off. One address family is enough."""
-    from tui.client.dial.nearby_agents import is_mdns_off
-
     if is_mdns_off(home):
         return _result("mDNS", True, "disabled by QD_NO_MDNS or no_mdns, so multicast was not tried")
     groups = (
@@ -370,9 +362,6 @@ def _check_multicast(home: Home) -> Check:
 
 async def _check_local_agent(home: Home, entry: RunEntry) -> list[Check]:
     """Connects to an agent on this machine and checks it. A failed connection is returned as a failed check."""
-    from agent.system.home.hanging import hanging_text, is_hanging
-    from tui.client.dial.connect import BUSY_TIMEOUT_S, attach_entry
-
     hanging = await asyncio.to_thread(is_hanging, entry)
     requested_at_s = time.time()
     try:
@@ -390,10 +379,6 @@ async def _check_local_agent(home: Home, entry: RunEntry) -> list[Check]:
 
 async def _check_cut_off_hosts(scope: Scope, client: Client) -> list[Check]:
     """Returns a failed check for each host that the mesh reports as dead, although ssh shows its agent running."""
-    from tui.client.all_nodes import list_all_nodes
-    from tui.client.dial.routes import SSH_ROUTES_MAX, is_agent_reachable_by_ssh
-    from tui.keys.known_hosts import KnownHosts
-
     rows = await list_all_nodes(client, client.mesh)
     # The mesh keeps out a host that is too old, and the agent's own checks say so.
     dead = {row.id for row in rows if row.state == "dead" and not is_too_old(row.data)}
@@ -414,9 +399,6 @@ async def _check_agent(home: Home, client: Client, requested_at_s: float) -> lis
 
     `requested_at_s` is the Unix time at which the agent's greeting, `client.hello`, was requested.
     """
-    from agent.protocol.unanswered import Unanswered
-    from tui.client.all_nodes import list_all_nodes
-
     took_s = time.time() - requested_at_s
     name = client.name
     route = f"through {client.through}" if client.through else f"at {addr_text(client.link.addr)}"
@@ -444,12 +426,6 @@ async def _check_agent(home: Home, client: Client, requested_at_s: float) -> lis
 
 async def _check_hosts(rows: list[ListedNode], hosts: Mapping[str, HostRuntime]) -> list[Check]:
     """Checks the state, version, last self-test and Python of each host."""
-    from agent.system.install.interpreter import AgentPython
-    from tui.deploy.bundle.python_builds import list_builds
-    from tui.deploy.bundle.python_check import is_deploy_target, python_problems
-    from tui.deploy.plan.python_choice import BUNDLED
-    from tui.deploy.self_test_check import self_test_verdict
-
     checks = []
     pythons = {}
     builds = []
@@ -477,9 +453,6 @@ async def _check_hosts(rows: list[ListedNode], hosts: Mapping[str, HostRuntime])
 
 def _check_state_and_version(row: ListedNode) -> list[Check]:
     """Returns a `qd doctor` finding if the node is dead or degraded, and another if it runs another version."""
-    from discovery.lifecycle import CauseCode
-    from tui.model.agent_version import runs_other_version
-
     name = row.name
     checks = []
     if row.state == "dead":
@@ -515,9 +488,6 @@ def _result(subject: str, ok: bool | None, text: str, node: str | None = None) -
 
 
 def _format_check(check: Check) -> str:
-    from agent.text.safe_text import pad
-    from discovery.text import clean
-
     label, colour = MARKS[check["ok"]]
     mark = pad(label, 5)
     prefix = f"{clean(check['node'])}: " if check["node"] else ""

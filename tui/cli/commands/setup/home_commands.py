@@ -1,12 +1,10 @@
 """Commands that set up this machine: `qd init`, `qd spawn` and `qd completion`."""
 
-from __future__ import annotations
-
 import shlex
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 import click
+lazy from click.shell_completion import get_completion_class
 
 from agent.system.linux import require_linux
 from discovery.errors import LocalError
@@ -15,9 +13,14 @@ from tui.cli.help_layout import QdCommand
 from tui.exit_codes import FAILED, USAGE, Fail
 from tui.ops.scope import Scope, print_notice
 from tui.prompts import ask_yes
-
-if TYPE_CHECKING:
-    from agent.mesh.admission.bootstrap import BootstrapPlan
+lazy from agent.mesh.admission.bootstrap import BootstrapPlan, create_mesh
+lazy from agent.system.home.hanging import Hanging
+lazy from agent.system.home.permissions import fix_permissions
+lazy from agent.system.home.spawn import named_slot
+lazy from discovery.identity import check_mesh
+lazy from tui.cli.program import program
+lazy from tui.client.local.spawner import SpawnFailed, mesh_choices, restart_hanging, start, wait_until_ready
+lazy from tui.ops.admit_nodes import admit_after_upgrade
 
 
 @click.command(cls=QdCommand)
@@ -31,10 +34,6 @@ def init(scope: Scope) -> None:
     Example:
       qd init --mesh lab
     """
-    from agent.mesh.admission.bootstrap import create_mesh
-    from agent.system.home.permissions import fix_permissions
-    from discovery.identity import check_mesh
-
     if scope.mesh is None:
         raise Fail(USAGE, "init: the new mesh needs a name; add --mesh NAME")
     check_mesh(scope.mesh)
@@ -107,11 +106,6 @@ def spawn(scope: Scope) -> None:
 
 
 async def _spawn(scope: Scope) -> None:
-    from agent.system.home.hanging import Hanging
-    from agent.system.home.spawn import named_slot
-    from tui.client.local.spawner import SpawnFailed, mesh_choices, restart_hanging, start, wait_until_ready
-    from tui.ops.admit_nodes import admit_after_upgrade
-
     mesh = scope.mesh
     meshes = scope.home.meshes()
     if mesh is None and len(meshes) == 1:
@@ -163,10 +157,6 @@ def completion(shell: str) -> None:
     Example:
       eval "$(qd completion bash)"
     """
-    from click.shell_completion import get_completion_class
-
-    from tui.cli.program import program
-
     completion_class = get_completion_class(shell)
     assert completion_class is not None
     for name in ("qd", "quarterdeck"):

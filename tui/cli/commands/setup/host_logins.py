@@ -1,12 +1,9 @@
 """Logs in to the hosts of `qd deploy` and `qd undeploy`, and prints the result for each host."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Sequence
 from contextlib import AsyncExitStack
-from typing import TYPE_CHECKING
 
 import click
 
@@ -15,9 +12,13 @@ from tui.cli.text_table import table
 from tui.deploy.ssh.host_task import HostTask, gather_successful
 from tui.exit_codes import OK, error_line
 from tui.ops.scope import Scope
-
-if TYPE_CHECKING:
-    from tui.deploy.hosts.inspected_host import InspectedHost
+lazy from tui.cli.commands.setup.sudo_password import SudoPasswords
+lazy from tui.client.shells.host_shell import mesh_tunnel_options
+lazy from tui.deploy.hosts.connected_host import ConnectedHost, probe_host
+lazy from tui.deploy.hosts.inspected_host import InspectedHost
+lazy from tui.deploy.hosts.service_choice import Request
+lazy from tui.deploy.ssh.ssh_login import login
+lazy from tui.keys.known_hosts import KnownHosts
 
 PROXY_TIMEOUT_S = 45
 """Connect timeout of ssh through `qd connect`, which may need an ssh login of its own."""
@@ -31,12 +32,6 @@ async def inspect_hosts(
 
     Returns the hosts that succeeded; failures are recorded in their tasks. `removes` is True for `qd undeploy`.
     """
-    from tui.cli.commands.setup.sudo_password import SudoPasswords
-    from tui.deploy.hosts.connected_host import ConnectedHost, probe_host
-    from tui.deploy.hosts.inspected_host import InspectedHost
-    from tui.deploy.hosts.service_choice import Request
-    from tui.deploy.ssh.ssh_login import login
-
     passwords = SudoPasswords(scope.options["sudo_password_file"])
     meshes = [scope.mesh] if scope.mesh else scope.home.meshes()
     request = Request(
@@ -69,9 +64,6 @@ def _proxy_options(scope: Scope, host_argument: str) -> tuple[str, ...]:
 
     Returns no options unless the argument names exactly one known host, whose mesh has another host to relay.
     """
-    from tui.client.shells.host_shell import mesh_tunnel_options
-    from tui.keys.known_hosts import KnownHosts
-
     known_hosts = [
         host for host in KnownHosts(scope.home).all() if host.listed and scope.mesh in (None, host.mesh)
     ]

@@ -1,13 +1,10 @@
 """Gets sudo's password for `qd deploy` and `qd undeploy` from a file or the terminal, and tries it on their hosts."""
 
-from __future__ import annotations
-
 import asyncio
 import getpass
 import os
 import sys
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 import click
 
@@ -18,9 +15,7 @@ from tui.cli.common import STDIN, is_terminal, read_input
 from tui.exit_codes import NOT_AUTHORISED, USAGE, Fail, as_usage_error
 from tui.ops.scope import print_notice
 from tui.prompts import dialogue
-
-if TYPE_CHECKING:
-    from tui.deploy.hosts.connected_host import ConnectedHost
+lazy from tui.deploy.hosts.connected_host import ConnectedHost
 
 FILE_MAX_BYTES = 4096
 MAX_ATTEMPTS = 3

@@ -1,6 +1,6 @@
 """`qd undeploy`: removes hosts from their mesh, and uninstalls their agents."""
 
-from __future__ import annotations
+from __future__ import annotations  # noqa: TID251
 
 import asyncio
 import logging
@@ -8,7 +8,6 @@ import time
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 import click
 
@@ -23,10 +22,12 @@ from tui.deploy.ssh.host_task import HostTask, host_tasks
 from tui.exit_codes import FAILED, USAGE, Fail
 from tui.ops.scope import Scope, print_notice
 from tui.prompts import ask_yes, dialogue
-
-if TYPE_CHECKING:
-    from tui.deploy.hosts.inspected_host import InspectedHost
-    from tui.deploy.mesh.membership import MeshMembership
+lazy from tui.deploy.admissions import Admissions
+lazy from tui.deploy.forecasts.access_warnings import warn_of_leftover_key
+lazy from tui.deploy.forecasts.lost_access import own_key
+lazy from tui.deploy.hosts.inspected_host import InspectedHost, agent_text
+lazy from tui.deploy.mesh.membership import MeshMembership
+lazy from tui.keys.known_hosts import KnownHosts
 
 logger = logging.getLogger(__name__)
 
@@ -81,8 +82,6 @@ async def _open_memberships(
 
     Also reports the final result of each host that has nothing to uninstall, or isn't in the mesh that --mesh names.
     """
-    from tui.deploy.mesh.membership import MeshMembership
-
     memberships: dict[str, MeshMembership] = {}
     for host in hosts:
         mesh = host.mesh
@@ -100,8 +99,6 @@ async def _open_memberships(
 
 def _with_saved_login(scope: Scope, task: HostTask) -> HostTask:
     """Returns `task`, or a task with the ssh login that `qd deploy` saved if the user gave a node's name as the host."""
-    from tui.keys.known_hosts import KnownHosts
-
     known_hosts = [host for host in KnownHosts(scope.home).all() if scope.mesh in (None, host.mesh)]
     logins = [host.login for host in known_hosts if host.login and host.name == task.to]
     if len(logins) != 1 or any(host.login and host.login.to == task.to for host in known_hosts):
@@ -118,8 +115,6 @@ def _report_not_installed(
     If another user's agent runs there, marks the host as failed, with advice on removing that agent. Agents in
     `selected`, the (node, mesh) pairs that this command already removes, are ignored.
     """
-    from tui.deploy.hosts.inspected_host import agent_text
-
     user = host.facts["user"]
     for agent in host.installed["others"]:
         if (agent["node"], agent["mesh"]) in selected or scope.mesh not in (None, agent["mesh"]):
@@ -241,8 +236,6 @@ class Removal:
 
     async def _sign_removal(self, membership: MeshMembership, *, others_stay: bool) -> None:
         """Ends the uninstalled nodes' membership with a signed record. Fails their hosts if the mesh doesn't store it."""
-        from tui.deploy.admissions import Admissions
-
         done = self._removed_from(membership.mesh)
         if not done:
             return
@@ -260,9 +253,6 @@ class Removal:
 
     async def _warn_of_own_keys(self, membership: MeshMembership) -> None:
         """Warns of each removed host whose local operator key still has a role in the mesh."""
-        from tui.deploy.forecasts.access_warnings import warn_of_leftover_key
-        from tui.deploy.forecasts.lost_access import own_key
-
         keys = await membership.operator_rows(with_hosts=True)
         for host in self._removed_from(membership.mesh):
             fingerprint = own_key(host.installed["operators"])

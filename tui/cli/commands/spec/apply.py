@@ -1,14 +1,13 @@
 """`qd apply`: previews what a spec file changes, then commits it to the mesh's admin chain by a signed op."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
 import click
+import msgspec
 
+from agent.spec.spec_file import FleetSpec
 from agent.text.suggested_commands import with_mesh_option
 from discovery.errors import LocalError, Refused
 from discovery.text import clean
@@ -36,12 +35,21 @@ from tui.ops.apply_spec import (
 from tui.ops.condition import Condition, new_condition
 from tui.ops.op_result import SUCCESS_RESULTS
 from tui.ops.scope import Scope, print_notice
-
-if TYPE_CHECKING:
-    from agent.protocol.api.specs import UnconfirmedChange
-    from agent.spec.spec_file import FleetSpec
-    from tui.ops.sender import TargetResolver
-    from tui.ops.spec_preview import SpecPreview
+lazy from agent.protocol.api.specs import UnconfirmedChange
+lazy from agent.spec.json_schema import spec_schema
+lazy from agent.spec.parser import SPEC_MAX_BYTES, read_spec
+lazy from agent.text.formatting import countdown, elapsed
+lazy from tui.cli.commands.spec.validate_spec import validate
+lazy from tui.keys.signers import allowed_roles, choose_signer
+lazy from tui.ops.prepare.confirmations import spec_confirmation
+lazy from tui.ops.route_preview import route_refusal
+lazy from tui.ops.sender import TargetResolver
+lazy from tui.ops.spec_coordinator import send_in_order
+lazy from tui.ops.spec_files import save_copy
+lazy from tui.ops.spec_history import read_history
+lazy from tui.ops.spec_preview import SpecPreview, prepare_spec
+lazy from tui.ops.stale_spec import is_active, revert_warnings
+lazy from tui.ops.store_value import store_value
 
 logger = logging.getLogger(__name__)
 
@@ -138,8 +146,6 @@ def apply(
 
 
 def _validate_file(scope: Scope, path: str | None) -> int:
-    from tui.cli.commands.spec.validate_spec import validate
-
     if path is None:
         raise Fail(USAGE, "apply: no file given; use `qd apply --check SPEC.toml`")
     text = read_spec_file(path)
@@ -147,8 +153,6 @@ def _validate_file(scope: Scope, path: str | None) -> int:
 
 
 def _print_schema(path: str | None) -> int:
-    from agent.spec.json_schema import spec_schema
-
     if path is not None:
         raise Fail(USAGE, "apply: --schema takes no file; use `qd apply --schema >spec.schema.json`")
     print_json(spec_schema())
@@ -157,8 +161,6 @@ def _print_schema(path: str | None) -> int:
 
 async def _restore(scope: Scope, name: str, condition: Condition | None, base: str | None) -> int:
     """Applies an earlier spec, as if its text were in a file."""
-    from tui.ops.spec_history import read_history
-
     async with await connect_to_mesh(scope) as client:
         history = await read_history(client, client.mesh)
         earlier = history.find(name)
@@ -188,10 +190,6 @@ async def review_and_send(
     longer active, if a script would undo another key's change, if an earlier change still awaits `qd confirm`, or if
     an upgrade is unfinished.
     """
-    from tui.keys.signers import choose_signer
-    from tui.ops.spec_coordinator import send_in_order
-    from tui.ops.spec_preview import prepare_spec
-    from tui.ops.stale_spec import is_active, revert_warnings
 
     def refused(code: str, reason: str) -> ApplyResult:
         logger.debug("mesh %s: not sending the spec: %s", target.mesh, code)
@@ -231,14 +229,9 @@ async def review_and_send(
     signer = await choose_signer(await scope.signer(), target.client, target.target, "apply")
     _print_preview(scope, preview)
     if needs_confirmation(scope):
-        # Late, because a script shouldn't wait for that package.
-        from tui.ops.prepare.confirmations import spec_confirmation
-
         require_yes(spec_confirmation(proposal.command, signer.fingerprint))
 
     for name, value in proposal.secrets.items():
-        from tui.ops.store_value import store_value
-
         fields = {"name": name}
         stored = await store_value(
             target.client, signer, "set_secret", fields, value, scope.timeout_s, print_notice
@@ -260,8 +253,6 @@ async def review_and_send(
 
 async def _is_admin(scope: Scope, target: SpecTarget) -> bool:
     """Returns False if the operator's key is known not to be an admin. The mesh should then refuse and audit the change."""
-    from tui.keys.signers import allowed_roles
-
     roles = await allowed_roles(await scope.signer(), target.client, target.target)
     return roles is None or roles[1] == "admin"
 
@@ -276,8 +267,6 @@ async def _require_acceptable(target: SpecTarget, current: CurrentSpec, proposal
     refusal = spec_error(proposal.spec, current, target.rows)
     # A route to a contact that has since been removed must not block an unrelated edit, which only gets a warning.
     if not refusal and not proposal.is_edit and proposal.spec.route:
-        from tui.ops.route_preview import route_refusal
-
         refusal = await route_refusal(target.client, target.mesh, proposal.spec)
     if refusal:
         raise Fail(USAGE, f"{proposal.source}: {refusal}")
@@ -307,8 +296,6 @@ def _print_dry_run(scope: Scope, target: SpecTarget, preview: SpecPreview) -> No
 
 def save_local_copy(scope: Scope, mesh: str, text: str) -> None:
     """Saves the text of the active spec on this machine. Prints a warning if that fails."""
-    from tui.ops.spec_files import save_copy
-
     warning = save_copy(scope.home, mesh, text)
     if warning:
         print_notice(warning)
@@ -326,8 +313,6 @@ def _superseded_reason(current: CurrentSpec, proposal: Proposal) -> str:
 
 
 def _unconfirmed_reason(change: UnconfirmedChange) -> str:
-    from agent.text.formatting import countdown
-
     return (
         f"a spec by {change['by']} is awaiting confirmation; run `qd confirm {change['id']}`, or wait "
         f"{countdown(change['left_ms'] or 0)} until it is rolled back"
@@ -349,8 +334,6 @@ async def _show(scope: Scope) -> int:
     if current.unread is not None and current.text is None:
         raise Fail(FAILED, f"apply --show: {current.unread}; ask a node of mesh {target.mesh} with --via")
     if scope.json:
-        import msgspec
-
         print_json(
             {
                 "mesh": target.mesh,
@@ -370,14 +353,10 @@ async def _show(scope: Scope) -> int:
 
 
 def read_spec_file(path: str) -> str:
-    from agent.spec.parser import SPEC_MAX_BYTES
-
     return read_text(path, SPEC_MAX_BYTES, "spec file", "; remove what the mesh doesn't need")
 
 
 def parse_spec(path: str, text: str, advice: str = "") -> FleetSpec:
-    from agent.spec.parser import read_spec
-
     try:
         return read_spec(text)
     except LocalError as error:
@@ -396,8 +375,6 @@ def print_result(scope: Scope, command: str, result: ApplyResult) -> int:
     for name in result["nodes"]["missed"]:
         print_notice(f"{name} did not respond; it will get the spec when it returns")
     if not scope.json:
-        from agent.text.formatting import elapsed
-
         hosts = counted(len(result["nodes"]["reached"]), "host")
         print_text(f"{command} {result['mesh']}: {result['result']}, {hosts}, {elapsed(result['took_ms'])}")
     return OK

@@ -1,7 +1,5 @@
 """Changes the active spec in place: `qd edit`, and the subcommands of `qd checks`."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os
@@ -14,7 +12,6 @@ import time
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 
@@ -46,10 +43,8 @@ from tui.ops.op_result import SUCCESS_RESULTS
 from tui.ops.scope import Scope, print_notice
 from tui.ops.spec_files import TEMPLATE, configured_editor, drafts_folder, editor
 from tui.prompts import ask_yes
-
-if TYPE_CHECKING:
-    from tui.client.client import Client
-    from tui.model.spec.spec_edits import SpecEdit
+lazy from tui.client.client import Client
+lazy from tui.model.spec.spec_edits import SpecEdit, edited_text
 
 logger = logging.getLogger(__name__)
 
@@ -67,8 +62,6 @@ async def apply_edit(scope: Scope, command: str, change: SpecEdit, secrets: Mapp
 
     `secrets` are the values of new secrets that the change refers to, by name.
     """
-    from tui.model.spec.spec_edits import edited_text
-
     deadline = time.monotonic() + scope.timeout_s
     is_retry = False
     async with await connect_to_mesh(scope) as client:

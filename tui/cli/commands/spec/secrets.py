@@ -1,11 +1,8 @@
 """`qd secrets`, and the functions for entering and removing secret values, which `qd contacts` also uses."""
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING
 
 import click
 
@@ -22,10 +19,10 @@ from tui.cli.send_op import print_failure, printed_row, send_op
 from tui.exit_codes import USAGE, Fail
 from tui.ops.scope import Scope, print_notice
 from tui.prompts import ask_text
-
-if TYPE_CHECKING:
-    from tui.client.client import Client
-    from tui.ops.op_result import OpResult
+lazy from tui.client.client import Client
+lazy from tui.ops.op_result import OpResult
+lazy from tui.ops.sender import Target
+lazy from tui.ops.store_value import store_value
 
 
 @click.group(cls=ListGroup)
@@ -68,8 +65,6 @@ def set_(scope: Scope, name: str) -> int:
 
 
 async def _set(scope: Scope, name: str, value: bytes) -> int:
-    from tui.ops.store_value import store_value
-
     async with await connect_to_mesh(scope) as client:
         signer = await scope.signer()
         result = await store_value(
@@ -131,8 +126,6 @@ async def remove_stored_value(
     find_warnings: Callable[[Client, str], Awaitable[list[str]]] | None = None,
 ) -> int:
     """Removes a secret or a contact, depending on `noun`. First prints the warnings of `find_warnings`, even with --yes."""
-    from tui.ops.sender import Target
-
     command = f"{noun}s remove"
     check_name(command, name)
     async with await connect_to_mesh(scope) as client:

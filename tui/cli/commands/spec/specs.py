@@ -1,12 +1,11 @@
 """`qd specs`: lists, prints and compares the specs that were applied to a mesh."""
 
-from __future__ import annotations
-
 import logging
 import sys
-from typing import TYPE_CHECKING
+lazy from difflib import unified_diff
 
 import click
+lazy import msgspec
 
 from agent.protocol.lists.specs import SPECS, ListedSpec
 from discovery.errors import LocalError
@@ -19,9 +18,12 @@ from tui.client.meshes.mesh_requests import request_from_meshes
 from tui.ops.find_by_id import ids_like
 from tui.ops.scope import Scope, print_notice
 from tui.ops.spec_history import SpecHistory, read_history
-
-if TYPE_CHECKING:
-    from tui.client.client import Client
+lazy from agent.spec.diff import diff_specs
+lazy from agent.spec.parser import read_spec
+lazy from agent.text.formatting import age
+lazy from discovery.text import clean
+lazy from tui.client.client import Client
+lazy from tui.model.spec.spec_change import text_lines
 
 logger = logging.getLogger(__name__)
 
@@ -113,10 +115,6 @@ def diff(scope: Scope, spec: str, other: str | None) -> None:
 
 @retry_on_lost_link
 async def _diff(scope: Scope, name: str, other: str | None) -> None:
-    from difflib import unified_diff
-
-    from discovery.text import clean
-
     async with await scope.attach_across() as client:
         history = await _history_with(scope, client, name)
         spec = history.find(name)
@@ -157,16 +155,12 @@ async def _diff(scope: Scope, name: str, other: str | None) -> None:
 
 def describe(history: SpecHistory, spec: ListedSpec) -> str:
     """Returns a line with the spec's id, author and age, which also marks the active spec."""
-    from agent.text.formatting import age
-
     suffix = ", active" if spec.in_force else ""
     return f"{spec.id} by {spec.by}, {age(history.wall_ms - spec.at_ms)} ago{suffix}"
 
 
 def print_spec(text: str) -> None:
     """Prints the text of a spec. Removes control characters on a terminal, but not in piped output."""
-    from tui.model.spec.spec_change import text_lines
-
     if is_terminal(sys.stdout):
         print_text("\n".join(text_lines(text)))
     else:
@@ -175,10 +169,6 @@ def print_spec(text: str) -> None:
 
 def _spec_json(text: str) -> object:
     """Returns the spec as JSON; None if this version can't read it."""
-    import msgspec
-
-    from agent.spec.parser import read_spec
-
     try:
         return msgspec.to_builtins(read_spec(text, already_applied=True))
     except LocalError:
@@ -188,9 +178,6 @@ def _spec_json(text: str) -> object:
 
 def _entry_changes(before: str, after: str) -> dict[str, object]:
     """Returns the added, removed, changed and unchanged entries. Each value is None if a spec can't be parsed."""
-    from agent.spec.diff import diff_specs
-    from agent.spec.parser import read_spec
-
     keys = ("added", "removed", "changed", "unchanged")
     try:
         changes = diff_specs(

@@ -1,7 +1,5 @@
 """`qd apply --check`: validates a spec offline, without keys or a mesh."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from agent.alerts.evaluate.matchers import can_never_fire

@@ -1,7 +1,5 @@
 """`qd put`, `qd get`: store files in the mesh and fetch them."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import shutil
@@ -9,7 +7,7 @@ import sys
 import tempfile
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, TypedDict
+from typing import TypedDict
 
 import click
 
@@ -22,9 +20,17 @@ from tui.cli.mesh_client import attach_in_mesh, attach_to_storage_host
 from tui.client.dial.reconnect import retry_during_node_update
 from tui.exit_codes import USAGE, Fail
 from tui.ops.scope import Scope, print_notice
-
-if TYPE_CHECKING:
-    from discovery.links import Link
+lazy from agent.protocol.api.artifacts import FETCH_METHODS
+lazy from agent.protocol.ops.message import NAMESPACE
+lazy from agent.storage.blob_fetch import LinkSource, WantedBlob, fetch
+lazy from agent.storage.partial_file import PartialFile
+lazy from agent.storage.put_op import decode_put
+lazy from agent.storage.upload import UploadSource
+lazy from agent.system.files.file_access import move_into_place, resolve_guarded
+lazy from discovery import sshsig
+lazy from discovery.links import Link
+lazy from tui.keys.signers import choose_signer
+lazy from tui.ops.put_artifact import put_artifact
 
 NAME_PATTERN = re.compile(r"[a-z0-9][a-z0-9._-]{0,63}")
 DEFAULT_REPLICAS = 3
@@ -89,10 +95,6 @@ def put(scope: Scope, file: Path, replicas: int, name: str | None) -> None:
 
 
 async def _put(scope: Scope, file: Path, replicas: int, name: str | None) -> None:
-    from agent.storage.upload import UploadSource
-    from tui.keys.signers import choose_signer
-    from tui.ops.put_artifact import put_artifact
-
     if name is None:
         name = file.name.lower()
         _check_name(name, derived_from=file)
@@ -163,14 +165,6 @@ def _download_summary(result: Download) -> str:
 
 
 async def _get(scope: Scope, name: str, output: Path | None) -> Download:
-    from agent.protocol.api.artifacts import FETCH_METHODS
-    from agent.protocol.ops.message import NAMESPACE
-    from agent.storage.blob_fetch import LinkSource, WantedBlob, fetch
-    from agent.storage.partial_file import PartialFile
-    from agent.storage.put_op import decode_put
-    from agent.system.files.file_access import move_into_place, resolve_guarded
-    from discovery import sshsig
-
     _check_name(name)
     target = Path(name) if output is None else output
     if target.is_dir():

@@ -1,14 +1,11 @@
 """`qd append`, `qd tail`: write and read the records of a chain that a spec's [[chain]] defines."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib
 import logging
 import time
 from collections.abc import AsyncGenerator, AsyncIterator
-from typing import TYPE_CHECKING
 
 import click
 
@@ -23,10 +20,16 @@ from tui.cli.send_op import print_failure, printed_row
 from tui.client.dial.reconnect import RETRY_INTERVAL_S, reconnecting, retry_on_lost_link
 from tui.exit_codes import OK, USAGE, Fail
 from tui.ops.scope import Scope, print_notice
-
-if TYPE_CHECKING:
-    from tui.client.client import Client
-    from tui.ops.op_result import OpResult
+lazy from agent.protocol.ops.message import RETRY_CODES
+lazy from agent.protocol.ops.op_args import APPEND_MAX_BYTES
+lazy from agent.storage.user_chains import is_user_chain
+lazy from agent.text.formatting import elapsed
+lazy from agent.views.events.event_dedup import SeenLines
+lazy from discovery.text import clean
+lazy from tui.cli.text_table import printed_time
+lazy from tui.client.client import Client
+lazy from tui.ops.op_result import OpResult
+lazy from tui.ops.sender import OpSender
 
 logger = logging.getLogger(__name__)
 
@@ -63,8 +66,6 @@ def append(scope: Scope, chain: str, file: str) -> int:
     Example:
       qd append notes today.txt
     """
-    from agent.protocol.ops.op_args import APPEND_MAX_BYTES
-
     scope = choose_mesh(scope)
     _check_chain_name(chain)
     too_large = ", the limit for a record; store larger files with `qd put`"
@@ -72,8 +73,6 @@ def append(scope: Scope, chain: str, file: str) -> int:
 
 
 def _check_chain_name(chain: str) -> None:
-    from agent.storage.user_chains import is_user_chain
-
     if not is_user_chain(chain):
         raise Fail(USAGE, f"{chain}: not the name of a chain; `qd chains` lists them")
 
@@ -84,9 +83,6 @@ async def _send_record(scope: Scope, client: Client, chain: str, content: bytes)
     Tries each node that stores the log until one accepts the record. If a node is being updated, repeats the attempts
     until --timeout.
     """
-    from agent.protocol.ops.message import RETRY_CODES
-    from tui.ops.sender import OpSender
-
     holders = (await client.ask(HOLDERS, HoldersRequest(chain=chain))).get("holders")
     if not isinstance(holders, list) or not holders or not all(isinstance(each, dict) for each in holders):
         raise RemoteError(
@@ -113,8 +109,6 @@ async def _send_record(scope: Scope, client: Client, chain: str, content: bytes)
 
 
 async def _append(scope: Scope, chain: str, content: bytes) -> int:
-    from agent.text.formatting import elapsed
-
     async with await attach_in_mesh(scope) as client:
         result = await _send_record(scope, client, chain, content)
     if scope.json:
@@ -153,8 +147,6 @@ def tail(scope: Scope, chain: str) -> None:
 
 
 async def _tail(scope: Scope, chain: str) -> None:
-    from agent.views.events.event_dedup import SeenLines
-
     limit = RECORDS_SHOWN if scope.options["limit"] is None else scope.options["limit"]
     follow = scope.options["follow"]
     printed = SeenLines()
@@ -164,7 +156,7 @@ async def _tail(scope: Scope, chain: str) -> None:
         async with await attach_in_mesh(scope) as client:
             yield client
 
-    async def rows(client: Client) -> AsyncGenerator[RecordFields, None]:
+    async def rows(client: Client) -> AsyncGenerator[RecordFields]:
         printed.restart()
         async with contextlib.aclosing(client.tail(chain, limit, follow)) as records:
             async for row in records:
@@ -197,9 +189,6 @@ async def _tail(scope: Scope, chain: str) -> None:
 
 def record_lines(row: RecordFields) -> str:
     """Formats a record: time, node, operator, then the text, with further lines below."""
-    from discovery.text import clean
-    from tui.cli.text_table import printed_time
-
     head = f"{printed_time(row.at_ms)}  {clean(row.node)}  {clean(row.by) or '–'}"
     if not row.verified:
         head += " (not verified)"

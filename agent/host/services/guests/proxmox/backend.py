@@ -3,8 +3,6 @@
 Only the kernel decides whether a guest runs. The samples of `pvestatd` add usage, uptime and pauses.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Collection, Mapping, Sequence

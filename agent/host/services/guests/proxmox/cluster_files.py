@@ -4,14 +4,11 @@ The folder is a FUSE mount: it has no inotify, each `stat` costs a round trip, a
 that file. Changes are therefore detected by content, and by the version numbers in `.vmlist`.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Callable, Container, Mapping
 from itertools import islice
 from pathlib import Path
-from typing import Generic, TypeVar
 
 import msgspec
 
@@ -32,7 +29,6 @@ from discovery.errors import Refused, Unreachable
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
 READ_BYTES = 1 << 20
 """Size of one read(2). It exceeds the files' sizes, so that a file isn't put together from two versions."""
 CONFIGS_PER_POLL = 3
@@ -55,7 +51,7 @@ def _read(path: str) -> str | None:
     return b"".join(chunks).decode("utf-8-sig", "backslashreplace")
 
 
-class _CachedFile(Generic[T]):
+class _CachedFile[T]:
     """File that is parsed again only after its content has changed."""
 
     def __init__(self, path: str, parse: Callable[[str], T]) -> None:

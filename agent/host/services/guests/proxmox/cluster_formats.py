@@ -3,8 +3,6 @@
 The parsers of JSON files raise `msgspec.DecodeError`. The other parsers skip the lines that they don't understand.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Container
 

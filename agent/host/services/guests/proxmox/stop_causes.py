@@ -1,7 +1,5 @@
 """Decides from the task log why a Proxmox guest is down. Does no I/O. All times are Unix times."""
 
-from __future__ import annotations
-
 import msgspec
 
 from agent.host.services.guests.guest import REQUEST_VALID_S, Stop

@@ -1,7 +1,5 @@
 """Reads Proxmox's log of tasks, which shows the backups, and who started or stopped a guest. A crash leaves no task."""
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Iterable, Sequence
@@ -15,7 +13,7 @@ from agent.host.services.guests.guest_files import ParsedFiles, read_tail
 
 logger = logging.getLogger(__name__)
 
-Action = Literal["start", "stop", "migration", "rollback", "backup", "removal", "change"]
+type Action = Literal["start", "stop", "migration", "rollback", "backup", "removal", "change"]
 _TYPES: dict[Action, tuple[str, ...]] = {
     # `hastart` only queues a request. The HA manager then runs `qmstart` or `vzstart`.
     "start": ("qmstart", "vzstart", "qmreboot", "vzreboot", "startall"),

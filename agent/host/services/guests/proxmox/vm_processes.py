@@ -1,7 +1,5 @@
 """Finds the QEMU process of a Proxmox VM. A pid file outlives a killed process, whose pid can then be reused."""
 
-from __future__ import annotations
-
 import errno
 import logging
 import re
@@ -69,7 +67,7 @@ def _listed_processes(path: str, guest_id: str) -> list[VmProcess]:
             continue
         try:
             option = _ID_OPTION.search(read_text(f"/proc/{pid}/cmdline"))
-        except (FileNotFoundError, ProcessLookupError):
+        except FileNotFoundError, ProcessLookupError:
             logger.debug("process %d exited while it was read", pid)
             continue
         if option is None or option[1] == guest_id:

@@ -1,7 +1,5 @@
 """Tests of the projects and start orders that are read from container labels."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

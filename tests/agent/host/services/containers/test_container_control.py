@@ -1,7 +1,5 @@
 """Commands on containers that a systemd unit manages, or whose namespaces other containers use."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Which ends of containers without a restart policy a person hears of."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.host.services.containers.container_ends import is_meant_to_run

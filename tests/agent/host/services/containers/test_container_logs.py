@@ -1,7 +1,5 @@
 """Following a container's log across restarts."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

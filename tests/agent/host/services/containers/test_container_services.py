@@ -1,7 +1,5 @@
 """Containers over the Docker API: list, log, start and stop."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from pathlib import Path

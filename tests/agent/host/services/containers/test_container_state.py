@@ -1,7 +1,5 @@
 """State, health and end of a container, by the inspection of its engine."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

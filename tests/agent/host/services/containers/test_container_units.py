@@ -1,7 +1,5 @@
 """Units of systemd that start containers with their host, or again after a stop."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from pathlib import Path

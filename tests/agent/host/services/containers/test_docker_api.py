@@ -1,7 +1,5 @@
 """Tests how the Docker client reads complete, truncated and malformed HTTP responses."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from unittest.mock import Mock, patch

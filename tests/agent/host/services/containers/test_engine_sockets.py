@@ -1,7 +1,5 @@
 """Sockets of container engines, and the sentence for each that can't be used."""
 
-from __future__ import annotations
-
 import os
 import socket
 from pathlib import Path

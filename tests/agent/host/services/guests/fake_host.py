@@ -1,7 +1,5 @@
 """A root folder with the files that libvirt and LXC write, in the formats of libvirt 9 and LXC 5."""
 
-from __future__ import annotations
-
 import os
 import time
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Tests the lookup of a failed unit's log line on a host whose journal is slow."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

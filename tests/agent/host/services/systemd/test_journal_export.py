@@ -1,7 +1,5 @@
 """The parser of journalctl's export format."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

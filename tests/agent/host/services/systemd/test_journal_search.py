@@ -1,7 +1,5 @@
 """Search in the journal of a host. The stand-in for journalctl prints entries as the real one does."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Journal of a unit, read through journalctl. Its stand-in here prints what the real one does for a few messages."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from pathlib import Path

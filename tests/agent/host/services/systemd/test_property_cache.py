@@ -1,7 +1,5 @@
 """Tests that a repeated list of all units takes few D-Bus calls, and still shows every change."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests when the states of units come from the cache."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Failed runs of timer jobs. Properties and journal entries are those of systemd 252."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests of reloading, enabling and disabling units."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

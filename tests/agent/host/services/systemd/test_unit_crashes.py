@@ -1,7 +1,5 @@
 """Crashes of services that systemd has restarted. The journal lines are those of systemd 252."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import AsyncIterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Conditions that keep a unit from being started, and units that start it again."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Services that are down without having failed. The order of timestamps and journal entries is that of systemd 252."""
 
-from __future__ import annotations
-
 import syslog
 import time
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Servers on the loopback address that give the answers of a test."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ssl

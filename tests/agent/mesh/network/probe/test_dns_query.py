@@ -1,7 +1,5 @@
 """Tests probes of a name server on the loopback address."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ipaddress

@@ -1,7 +1,5 @@
 """Tests probes of TCP, HTTP and ping against servers on the loopback address."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gzip

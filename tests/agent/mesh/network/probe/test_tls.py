@@ -1,7 +1,5 @@
 """Tests which certificates a probe accepts, with curl as the judge, and the end that it reports."""
 
-from __future__ import annotations
-
 import asyncio
 import ipaddress
 import ssl

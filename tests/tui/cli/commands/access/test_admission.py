@@ -1,7 +1,5 @@
 """Tests of `qd rotate-key`."""
 
-from __future__ import annotations
-
 import click
 import pytest
 

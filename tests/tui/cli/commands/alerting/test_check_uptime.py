@@ -1,7 +1,5 @@
 """The dates and the output of `qd check --since`."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from datetime import date

@@ -1,7 +1,5 @@
 """Tests of `qd import` without a mesh: files as people have them."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import sqlite3

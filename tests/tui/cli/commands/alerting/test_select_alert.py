@@ -1,7 +1,5 @@
 """Tests which alert `qd ack` and `qd alerts show` select if a name is also the start of an alert's id."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """`qd suggest` with fixed responses of the hosts."""
 
-from __future__ import annotations
-
 from unittest.mock import AsyncMock
 
 from agent.protocol.lists.listing import Listing

@@ -1,7 +1,5 @@
 """Tests that a job under `qd heartbeat` runs as it would without."""
 
-from __future__ import annotations
-
 import os
 import pty
 import signal

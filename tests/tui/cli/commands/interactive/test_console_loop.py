@@ -1,7 +1,5 @@
 """The console's event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import selectors

@@ -1,7 +1,5 @@
 """Tests of the meshes that a console joins."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.system.home import Home

@@ -1,7 +1,5 @@
 """Tests of `qd --plain`: long answers come in parts, and commands print nothing that only eyes can read."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 from typing import TextIO, cast

@@ -1,7 +1,5 @@
 """Tests that `qd failures` names the changes before a failure."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tui.cli.text_table import list_table

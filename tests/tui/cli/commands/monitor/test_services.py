@@ -1,7 +1,5 @@
 """Tests of `qd start`, `stop`, `restart` and `services`, against an agent with fixed answers."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

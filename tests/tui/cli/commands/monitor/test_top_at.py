@@ -1,7 +1,5 @@
 """`qd top --at 03:12` covers that whole minute."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from agent.protocol.lists.processes import USAGE

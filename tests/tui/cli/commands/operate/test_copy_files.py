@@ -1,7 +1,5 @@
 """Tests of what `qd copy` asks of a target, by how the destination was written."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

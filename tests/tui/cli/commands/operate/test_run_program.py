@@ -1,7 +1,5 @@
 """Tests of `qd run` against an agent with fixed answers."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterator
 from typing import Any
 

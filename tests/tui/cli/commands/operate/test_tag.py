@@ -1,7 +1,5 @@
 """Tests of how `qd tag` and `qd deploy` read tags."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.tui.cli.run_qd import Qd, one_line

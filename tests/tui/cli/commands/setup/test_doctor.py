@@ -1,7 +1,5 @@
 """Tests of what `qd doctor` does on this machine."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from typing import Any

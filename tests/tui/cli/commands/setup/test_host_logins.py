@@ -1,7 +1,5 @@
 """The results that `qd deploy` and `qd undeploy` print."""
 
-from __future__ import annotations
-
 import sys
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """Tests of the file with sudo's password. tests/hosts/test_deploy_logins.py has those with a real sudo."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,8 +1,6 @@
 """Tests of `qd apply` against a fake agent that checks ops and records them like a node: files, differences, exit
 statuses and JSON."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import json

@@ -1,8 +1,6 @@
 """Tests of the end of `qd apply`: it waits until all nodes have the spec, and notices if another spec has replaced
 it."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any, cast
 

@@ -1,7 +1,5 @@
 """Tests of `qd apply --check` and `--schema`, without keys or a mesh."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

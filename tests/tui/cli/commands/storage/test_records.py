@@ -1,8 +1,6 @@
 """Tests of `qd append` and `qd tail` against a fake agent: the signed bytes, the node that gets them, and the output
 for people and scripts."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 import json

@@ -1,7 +1,5 @@
 """A Proxmox VE node in a folder. The formats and the order of steps follow Proxmox's source; no real node was recorded."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import socket

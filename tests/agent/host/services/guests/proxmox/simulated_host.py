@@ -1,7 +1,5 @@
 """The agent's real watch of a fake Proxmox node, on the virtual clock and without processes."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import time
