@@ -1,6 +1,6 @@
-"""Tests that a node can run commands, by starting a harmless program in the same way as `qd run`.
+"""Tests that a node can run commands and readers: it starts a harmless program in the same way as `qd run`, and a reader.
 
-The program is fixed, so the test needs no role or signature. Only a local client that shares the node's home directory
+Both are fixed, so the test needs no role or signature. Only a local client that shares the node's home directory
 may request it.
 """
 
@@ -13,9 +13,11 @@ import msgspec
 
 from agent.context.node_context import NodeContext
 from agent.exec.running_commands import describe_exit, node_variables
+from agent.exec.self_test_reader import Greeting
 from agent.protocol.self_test_result import SELF_TEST_FILE, SelfTestResult
 from agent.system.files.disk_threads import write_in_order
 from agent.system.home import write_private
+from agent.system.processes.reader import Reader, ReaderFailed
 from agent.system.runtime.event_log import wall_ms
 from discovery.error_log import log_and_ignore
 from discovery.errors import Refused
@@ -30,6 +32,8 @@ logger = logging.getLogger(__name__)
 PROGRAM = ("sh", "-c", 'echo "$QD_NODE"')
 TIMEOUT_S = 10.0
 FOLDER = "self-test"
+READER_NAME = "the helper that reads hardware, timers and patches"
+READER = Reader("agent.exec.self_test_reader:read_name", Greeting, str, is_heavy=False)
 
 
 class SelfTest:
@@ -49,7 +53,7 @@ class SelfTest:
             # An agent that was killed may have left the folder.
             await write_in_order(shutil.rmtree, self._folder, ignore_errors=True)
             try:
-                reason = await self._run_program()
+                reason = await self._run_program() or await self._run_reader()
             except Refused as error:
                 reason = error.sentence
             finally:
@@ -75,3 +79,11 @@ class SelfTest:
         if stdout != f"{self._context.name}\n".encode():
             return f"{PROGRAM[0]}: its output was not received"
         return None
+
+    async def _run_reader(self) -> str | None:
+        """Runs the test reader. Returns the reason for its failure, or None if it gave the expected response."""
+        try:
+            name = await READER.run(Greeting(self._context.name), TIMEOUT_S)
+        except ReaderFailed as error:
+            return f"{READER_NAME}: {error}"
+        return None if name == self._context.name else f"{READER_NAME}: its response is wrong"

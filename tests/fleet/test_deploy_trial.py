@@ -126,6 +126,11 @@ def test_failing_version_is_rolled_back_and_a_working_one_stays(
         check = last_self_test(here)
         assert check["ok"] is None and "/nowhere.py" in check["text"] and "runs now" in check["text"]
 
+        no_readers = "import agent.exec.self_test as test; vars(test.READER)['function'] = 'nowhere:read'"
+        refused = here.order("run", version=install_version(here, "5-e", no_readers), **reported)
+        assert "self-test failed" in refused["failed"] and "No module named 'nowhere'" in refused["failed"]
+        assert "rolled back to version 3;" in refused["failed"]
+
         home.mesh_key_file("lab").write_text("")
         assert here.order("damaged_keys", version="3-c", mesh="lab")["done"] == [
             str(home.mesh_key_file("lab"))

@@ -73,6 +73,8 @@ type PrintLine = Callable[[str], None]
 """Callback that shows a one-line notice to the user."""
 
 CALL_TIMEOUT_S = 10.0
+SELF_TEST_TIMEOUT_S = 25.0
+"""Longer than the agent waits for the two programs of its self-test."""
 OP_TIMEOUT_S = 65.0
 STREAM_PROBE_S = 2.0
 """Time without data after which the agent of an open stream is probed."""
@@ -510,7 +512,7 @@ class Client:
 
         Only a client that logged in with the agent's local client key may call this.
         """
-        return await self.ask(SELF_TEST, Empty())
+        return await self.call(SELF_TEST, Empty(), SELF_TEST_TIMEOUT_S)
 
     async def challenge(self, target: str) -> Challenge:
         """Requests the challenge, with a nonce, that is needed to sign an operation for the node `target`."""

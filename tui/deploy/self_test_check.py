@@ -29,6 +29,6 @@ def self_test_verdict(reported: object, build: str | None) -> Verdict:
     if result.ok:
         return True, f"started a program at {when}"
     return False, (
-        f"failed at {when}, so `qd run` won't work there: {result.reason}; "
+        f"failed at {when}, so the agent can't run programs there: {result.reason}; "
         "after fixing that, run `qd doctor --self-test` on its host"
     )

@@ -46,6 +46,7 @@ class Reader[Request, Response]:
     function: str
     """The function to call, as `module:name`."""
     request: type[Request]
+    """The type of the function's parameter: a Struct, or a built-in type of JSON. The subprocess imports it by name."""
     response: type[Response]
     """The function's return type."""
     is_heavy: bool = True
@@ -62,7 +63,8 @@ class Reader[Request, Response]:
             return cast(Response, response)
 
         argv = [sys.executable, "-P", "-m", "agent.system.processes.reader_main"]
-        argv += [self.function, str(timeout_s), "idle" if self.is_heavy else ""]
+        request_type = f"{self.request.__module__}:{self.request.__qualname__}"
+        argv += [self.function, request_type, str(timeout_s), "idle" if self.is_heavy else ""]
         run = partial(
             run_to_end,
             timeout_s=timeout_s,

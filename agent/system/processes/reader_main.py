@@ -1,16 +1,15 @@
-"""Entry point of a `Reader` subprocess: `python -m agent.system.processes.reader_main MODULE:FUNCTION SECONDS [idle] [FD]`.
+"""Entry point of a `Reader` subprocess, with the arguments `MODULE:FUNCTION MODULE:TYPE SECONDS [idle] [FD]`.
 
-The request is read from stdin. The last line of output is the response, or the error if the exit status isn't 0. One
-byte is written to the descriptor FD to confirm the start.
+The request, of that type, is read from stdin. The last line of output is the response, or the error if the exit status
+isn't 0. One byte is written to the descriptor FD to confirm the start.
 """
 
 import contextlib
-import importlib
 import os
+import pkgutil
 import signal
 import sys
 import threading
-import typing
 from pathlib import Path
 
 import msgspec
@@ -25,7 +24,7 @@ _GRACE_S = 5.0
 """Time after the timeout at which a reader kills itself, in case the agent is no longer there to kill it."""
 
 
-def main(function: str, timeout_s: str, priority: str = "", started_fd: str = "") -> int:
+def main(function: str, request_type: str, timeout_s: str, priority: str = "", started_fd: str = "") -> int:
     """Calls the function, prints its response or error, and returns the exit status."""
     if started_fd:
         os.write(int(started_fd), b".")
@@ -36,7 +35,7 @@ def main(function: str, timeout_s: str, priority: str = "", started_fd: str = ""
         for stream in (1, 2):  # keeps the output of the function and its children out of the response
             os.dup2(devnull.fileno(), stream)
         try:
-            line = _call_function(function, priority == "idle")
+            line = _call_function(function, request_type, priority == "idle")
             status = 0
         except Exception as error:
             if isinstance(error, _BUGS):
@@ -48,12 +47,9 @@ def main(function: str, timeout_s: str, priority: str = "", started_fd: str = ""
     return status
 
 
-def _call_function(function: str, is_idle: bool) -> bytes:
-    module, _, name = function.partition(":")
-    read = getattr(importlib.import_module(module), name)
-    request_json = sys.stdin.buffer.read()
-    request_type = next(iter(typing.get_type_hints(read).values()))  # the type of the first parameter
-    request = msgspec.json.decode(request_json, type=request_type)
+def _call_function(function: str, request_type: str, is_idle: bool) -> bytes:
+    read = pkgutil.resolve_name(function)
+    request = msgspec.json.decode(sys.stdin.buffer.read(), type=pkgutil.resolve_name(request_type))
     if is_idle:
         _lower_priority()
     return msgspec.json.encode(read(request))

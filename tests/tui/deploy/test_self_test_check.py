@@ -12,7 +12,7 @@ FAILED = {**PASSED, "ok": False, "reason": "sh: exit 3"}
     ("reported", "build", "ok", "text"),
     [
         (PASSED, "aaa", True, "started a program at 2023-11-1"),
-        (FAILED, "aaa", False, "`qd run` won't work there: sh: exit 3"),
+        (FAILED, "aaa", False, "can't run programs there: sh: exit 3"),
         (PASSED, "bbb", None, "with build aaa, but build bbb runs now"),
         (FAILED, "bbb", None, "failed (sh: exit 3)"),
         (None, "aaa", None, "not run yet"),
