@@ -1,6 +1,6 @@
 # The read-only agent, for hosts without systemd or apt. See docs/guides/container.md.
-# The base needs glibc 2.33 or newer, sh, and Python 3.11 or newer with pip.
-ARG BASE=python:3.13-slim
+# The base needs glibc 2.33 or newer, sh, and Python 3.15 or newer with pip.
+ARG BASE=python:3.15-slim
 
 FROM ${BASE} AS build
 ARG PIP_INDEX_URL

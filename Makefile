@@ -1,5 +1,7 @@
 # Two targets for a newcomer: `make demo` and `make test`. Both set up `.venv` first.
-PYTHON ?= python3
+# uv fetches the Python of .python-version if necessary. Without uv, it has to be installed. PYTHON=PATH selects another one.
+NEEDED := $(file <.python-version)
+IS_RECENT := -c 'import sys; sys.exit(sys.version_info < tuple(map(int, "$(NEEDED)".split("."))))' 2>/dev/null
 VENV   := .venv
 BIN    := $(VENV)/bin
 DOCS_VENV := .venv-docs
@@ -21,34 +23,49 @@ ALL_TESTS := -m 'not soak' -n $(or $(WORKERS),5) $(BY_FILE) $(TESTS)
 # Setup compiles all modules, which uv doesn't do, and Python may write compiled files. Without them each start takes twice as long.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo test test-all release-check coverage format lint types contracts bench snapshots screens guide-output reference docs man dist image setup lock clean
+.PHONY: demo test test-all release-check coverage format lint types contracts bench snapshots screens guide-output reference docs man dist image setup setup-demo lock clean
 
 setup: $(VENV)/.ready
+setup-demo: $(VENV)/.demo-ready
 
-# requirements.txt has the exact versions and hashes; `make lock` updates it.
-$(VENV)/.ready: pyproject.toml requirements.txt Makefile
 ifneq ($(UV),)
-	@$(UV) venv --quiet --allow-existing --python $(PYTHON) $(VENV)
-	@$(UV) pip install --quiet --python $(BIN)/python --require-hashes -r requirements.txt
-	@$(UV) pip install --quiet --python $(BIN)/python --no-deps --no-build-isolation -e .
+CREATE_VENV = $(UV) venv --quiet --clear --python $(or $(PYTHON),$(NEEDED)) $(VENV)
+INSTALL := $(UV) pip install --quiet --python $(BIN)/python --no-deps
 else
-	@$(PYTHON) -c 'import ensurepip' 2>/dev/null || { echo "setup: $(PYTHON) can't make a virtual environment; on Debian: apt install python3-venv" >&2; exit 1; }
-	@$(PYTHON) -m venv $(VENV)
-	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile --no-deps --require-hashes -r requirements.txt
-	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-deps --no-build-isolation -e .
+FOUND = $(shell for each in $(or $(PYTHON),python$(NEEDED) python3); do $$each $(IS_RECENT) && echo $$each && break; done)
+NO_PYTHON := Quarterdeck needs Python $(NEEDED); install it, or install uv (https://docs.astral.sh/uv/), which fetches it
+CREATE_VENV = $(or $(FOUND),$(error $(NO_PYTHON))) -m venv --clear $(VENV)
+INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile --no-deps
 endif
-	@$(BIN)/python -m compileall -qq -j 0 $(VENV)/lib discovery agent tui demo_fleet.py || true
+COMPILE := $(BIN)/python -m compileall -qq -j 0
+
+$(VENV)/.created: .python-version
+	@$(BIN)/python $(IS_RECENT) || $(CREATE_VENV)
 	@touch $@
 
+# The requirements files have the exact versions and hashes; `make lock` updates them.
+$(VENV)/.demo-ready: $(VENV)/.created pyproject.toml requirements.txt Makefile
+	@echo "setting up $(VENV)" >&2
+	@$(INSTALL) --require-hashes -r requirements.txt
+	@$(INSTALL) --no-build-isolation -e .
+	@$(COMPILE) $(VENV)/lib discovery agent tui || true
+	@touch $@
+
+$(VENV)/.ready: $(VENV)/.demo-ready requirements-dev.txt
+	@$(INSTALL) --require-hashes -r requirements-dev.txt
+	@$(COMPILE) -x /mypy $(VENV)/lib || true
+	@touch $@
+
+LOCK := $(BIN)/uv pip compile --quiet --upgrade --universal --python-version $(NEEDED) --generate-hashes --no-header \
+  --no-emit-index-url --no-emit-find-links
 lock: setup
-	$(BIN)/uv pip compile --quiet --upgrade --universal --python-version 3.15 --generate-hashes --no-header \
-	  --no-emit-index-url --no-emit-find-links --extra dev pyproject.toml -o requirements.txt
-	$(BIN)/uv pip compile --quiet --upgrade --universal --python-version 3.15 --generate-hashes --no-header \
-	  --no-emit-index-url --no-emit-find-links docs/requirements.in -o docs/requirements.txt
+	$(LOCK) --group build --extra dev pyproject.toml -o requirements-dev.txt
+	$(LOCK) --group build --constraint requirements-dev.txt --no-annotate pyproject.toml -o requirements.txt
+	$(LOCK) docs/requirements.in -o docs/requirements.txt
 	UV_PYTHON_DOWNLOADS_JSON_URL=$${UV_PYTHON_DOWNLOADS_JSON_URL:-$(PYTHONS)} $(BIN)/python -m tui.deploy.bundle.python_builds >$(VENV)/pythons.json
 	mv $(VENV)/pythons.json tui/deploy/bundle/pythons.json
 
-demo: setup
+demo: setup-demo
 	@$(BIN)/python demo_fleet.py
 
 test: setup
@@ -57,7 +74,7 @@ test: setup
 test-all: setup
 	$(PYTEST) $(ALL_TESTS)
 
-# The parts that haven't passed on this commit, or those that PART names. PART=list lists them.
+# The four parts that a release needs, or those that PART names. PART=rotation runs the others, and PART=list lists all.
 release-check: setup
 	$(BIN)/python -m tests.release_check $(PART)
 
@@ -103,7 +120,7 @@ $(DOCS_VENV)/.ready: docs/requirements.txt | setup
 
 docs: $(DOCS_VENV)/.ready
 	NO_MKDOCS_2_WARNING=1 $(DOCS_VENV)/bin/mkdocs build
-	@echo "To read and search the site: $(PYTHON) -m http.server --bind 127.0.0.1 --directory build/docs"
+	@echo "To read and search the site: python3 -m http.server --bind 127.0.0.1 --directory build/docs"
 
 man: setup
 	mkdir -p dist

@@ -23,7 +23,7 @@ with StartupInterrupt():
     from tui.cli.unprintable import replace_unprintable
 
 
-def main(argv: Sequence[str] | None = None) -> int:
+def main(argv: "Sequence[str] | None" = None) -> int:
     """Runs the demo and returns its exit status."""
     return run_command(command, list(sys.argv[1:] if argv is None else argv), "demo_fleet.py", "demo")
 

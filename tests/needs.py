@@ -18,7 +18,10 @@ from pathlib import Path
 import pytest
 
 PLUGINS = "/usr/lib/nagios/plugins"
+OLD_PYTHON = "/usr/bin/python3.11"
+"""Debian 12's Python, on which the installer and the start of the demo have to work."""
 PACKAGES = {
+    OLD_PYTHON: "python3.11",
     f"{PLUGINS}/check_dummy": "monitoring-plugins-basic",
     "cc": "gcc",
     "chattr": "e2fsprogs",

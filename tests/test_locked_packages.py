@@ -13,10 +13,10 @@ from packaging.utils import canonicalize_name
 
 ROOT = Path(__file__).parents[1]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
-LOCK = (ROOT / "requirements.txt").read_text(encoding="utf-8")
+LOCK = (ROOT / "requirements-dev.txt").read_text(encoding="utf-8")
 
 
-@pytest.mark.parametrize("file", ["requirements.txt", "docs/requirements.txt"])
+@pytest.mark.parametrize("file", ["requirements.txt", "requirements-dev.txt", "docs/requirements.txt"])
 def test_locked_packages_have_one_version_and_a_hash_and_name_no_index(file: str) -> None:
     lock = (ROOT / file).read_text(encoding="utf-8")
     blocks = re.findall(r"^[A-Za-z].*(?:\n .*)*", lock, re.MULTILINE)
@@ -51,10 +51,17 @@ def test_lock_names_every_needed_package() -> None:
         if requirement.marker is None or requirement.marker.evaluate({"extra": ""})
     }
     assert needed - locked == set()
-    setup = re.findall(
-        r"^.*-m pip install .*-r requirements.txt$", (ROOT / "Makefile").read_text(), re.MULTILINE
-    )
+    setup = re.findall(r"^.*-m pip install .*$", (ROOT / "Makefile").read_text(), re.MULTILINE)
     assert setup and all("--no-deps" in line for line in setup)
+
+
+def test_demo_gets_the_same_versions_but_no_development_tools() -> None:
+    pin = re.compile(r"^([\w.-]+)==([\w.]+)", re.MULTILINE)
+    demo = set(pin.findall((ROOT / "requirements.txt").read_text(encoding="utf-8")))
+    assert demo < set(pin.findall(LOCK))
+    names = {name for name, _ in demo}
+    assert names >= {Requirement(text).name for text in PROJECT["dependencies"]}
+    assert names.isdisjoint({"mypy", "pillow", "pytest", "ruff", "uv"})
 
 
 def test_every_dependency_of_users_is_bounded_above() -> None:

@@ -30,10 +30,6 @@ jobs:
   test:
     runs-on: ubuntu-24.04
     timeout-minutes: 20
-    strategy:
-      fail-fast: false
-      matrix:
-        python: ["3.11", "3.13", "3.15"] # a Debian 12 host's, the agent's own, and the default
     steps:
       - uses: actions/checkout@v5
         with:
@@ -41,7 +37,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: ${{ matrix.python }}
+          python-version-file: .python-version
           cache: pip
       # With CI set, a test that needs a missing optional program fails instead of being skipped.
       - run: env -u CI make test

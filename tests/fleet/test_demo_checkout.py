@@ -11,9 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.fleet.cli_contract import LINE
 from tests.fleet.harness import BIN
-from tests.needs import need
+from tests.needs import OLD_PYTHON, find, need
 
 pytestmark = pytest.mark.fleet
 
@@ -33,22 +32,37 @@ def test_demo_under_a_python_without_its_packages_goes_on_in_the_checkouts_venv(
     for package in ("discovery", "agent"):
         (checkout / package).symlink_to(ROOT / package)
     shutil.copy(ROOT / "demo_fleet.py", checkout)
-    (checkout / "Makefile").write_text(f"setup:\n\t@echo busy; ln -s {sys.prefix} .venv\n")
+    (checkout / "Makefile").write_text(f"setup-demo:\n\t@echo busy; ln -s {sys.prefix} .venv\n")
     argv = [bare_python(tmp_path), checkout / "demo_fleet.py"]
     for setting_up in (True, False):
         done = subprocess.run(argv, capture_output=True, text=True, stdin=subprocess.DEVNULL, cwd=tmp_path)
         assert done.returncode == 2 and "use --headless" in done.stderr, done.stderr
-        assert ("`make setup`" in done.stderr) is setting_up and done.stdout == ""
+        assert ("busy" in done.stderr) is setting_up and done.stdout == ""
 
 
-def test_demo_whose_setup_fails_says_so_in_one_line(tmp_path: Path) -> None:
-    for package in ("discovery", "agent", "tui"):
-        (tmp_path / package).symlink_to(ROOT / package)
+@pytest.mark.parametrize("command", [["make", "demo"], ["python3", "demo_fleet.py"]])
+def test_old_python_without_uv_gets_one_line_that_says_what_to_install(
+    tmp_path: Path, command: list[str]
+) -> None:
+    need("make", OLD_PYTHON)
+    for name in (
+        "discovery",
+        "agent",
+        "tui",
+        "Makefile",
+        ".python-version",
+        "pyproject.toml",
+        "requirements.txt",
+    ):
+        (tmp_path / name).symlink_to(ROOT / name)
     shutil.copy(ROOT / "demo_fleet.py", tmp_path)
-    (tmp_path / "Makefile").write_text("setup:\n\t@false\n")
-    argv = [bare_python(tmp_path), tmp_path / "demo_fleet.py", "--check"]
-    done = subprocess.run(argv, capture_output=True, text=True, stdin=subprocess.DEVNULL)
-    assert done.returncode == 1 and LINE.fullmatch(done.stderr.splitlines(True)[-1]), done.stderr
+    (tmp_path / "bin").mkdir()
+    (tmp_path / "bin/python3").symlink_to(OLD_PYTHON)
+    (tmp_path / "bin/make").symlink_to(find("make"))
+    env = {"PATH": str(tmp_path / "bin"), "PYTHONDONTWRITEBYTECODE": "1", "TMPDIR": str(tmp_path)}
+    done = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True)
+    (line,) = (done.stdout + done.stderr).splitlines()
+    assert done.returncode and "needs Python 3.15; install it, or install uv" in line
 
 
 def test_demo_of_several_meshes_says_its_line_in_order_and_leaves_nothing(tmp_path: Path) -> None:
