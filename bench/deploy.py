@@ -1,4 +1,4 @@
-"""`qd deploy` on a Debian host: time to the first line of output, and the modules that an upgrade compiles.
+"""`qd deploy` on three Debian hosts: a first deploy beside that of the latest release, and an upgrade.
 
 Needs what the tests on hosts need.
 """
@@ -11,6 +11,7 @@ import tempfile
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from typing import NamedTuple
 
 import pytest
 
@@ -19,19 +20,35 @@ from bench.fleet import Hangar
 from tests.hosts.nspawn_hosts import USER, HostNetwork
 from tests.hosts.operator_machine import Operator
 from tests.needs import HOSTS_PACKAGES
+from tests.stored.releases import LATEST_RELEASE
 
 BAR_FIRST_LINE_MS = 1000.0
-DEPLOY = "qd deploy root@web-1 --mesh lab"
+BAR_OF_RELEASE = 0.5
+HOSTS = ("web-1", "web-2", "web-3")
+DEPLOY = f"qd deploy {' '.join(f'root@{name}' for name in HOSTS)} --mesh lab"
 CHANGE_ONE_MODULE = "cd ~/.local/quarterdeck/lib/*/site-packages && echo 'CHANGED = 1' >>agent/node/launch.py"
-COMPILED = "find /opt/quarterdeck/current/ -name '*.pyc' -links 1 | wc -l"
-"""Counts the bytecode files that the current version doesn't share with the previous one."""
+
+
+class Timing(NamedTuple):
+    first_line_s: float
+    whole_s: float
 
 
 def measure(hangar: Hangar) -> Iterator[Figure]:
-    with operator_with_hosts(hangar, "web-1") as operator:
-        yield from _deploy(operator, "first deploy")
-        operator.output(CHANGE_ONE_MODULE)
-        yield from _deploy(operator, "upgrade of one module")
+    released, first, upgrades = [], [], []
+    for _ in range(hangar.runs(3, 1)):
+        with operator_with_hosts(hangar, *HOSTS) as operator, operator.using_release(LATEST_RELEASE):
+            released.append(_deploy(operator))
+        with operator_with_hosts(hangar, *HOSTS) as operator:
+            first.append(_deploy(operator))
+            operator.output(CHANGE_ONE_MODULE)
+            upgrades.append(_deploy(operator))
+
+    peer = Figure(f"first deploy with {LATEST_RELEASE}", "s", [each.whole_s for each in released])
+    yield peer
+    yield Figure("first deploy", "s", [each.whole_s for each in first], BAR_OF_RELEASE * peer.median)
+    yield Figure("its first line of output", "ms", [1000 * each.first_line_s for each in first], BAR_FIRST_LINE_MS)
+    yield Figure("upgrade of one module", "s", [each.whole_s for each in upgrades])
 
 
 @contextlib.contextmanager
@@ -46,7 +63,7 @@ def operator_with_hosts(hangar: Hangar, *names: str) -> Iterator[Operator]:
         yield operator
 
 
-def _deploy(operator: Operator, what: str) -> Iterator[Figure]:
+def _deploy(operator: Operator) -> Timing:
     # The empty line starts the clock, after the login to the operator's machine.
     argv = operator.machine.ssh_command(f". ~/.profile; echo; {DEPLOY} 2>&1", USER)
     with subprocess.Popen(argv, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True) as process:
@@ -55,6 +72,4 @@ def _deploy(operator: Operator, what: str) -> Iterator[Figure]:
     if process.returncode:
         raise RuntimeError("".join(line for _, line in lines))
     began, first, *_, last = (at for at, _ in lines)
-    yield Figure(f"{what}: first line of output", "ms", [1000 * (first - began)], BAR_FIRST_LINE_MS)
-    yield Figure(f"{what}: whole command", "s", [last - began])
-    yield Figure(f"{what}: modules compiled", "files", [int(operator.network["web-1"].output(COMPILED))])
+    return Timing(first - began, last - began)

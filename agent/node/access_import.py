@@ -30,7 +30,7 @@ from discovery.member import Record
 logger = logging.getLogger(__name__)
 
 IMPORTED_FACT = "access imported"
-"""Journal key of the start time of the last process whose access set was complete. Releases without a set don't update it."""
+"""Journal key of the start time of the last process whose access set was complete. Old releases don't update it."""
 UNNAMED_FACT = "unnamed members"
 """Journal key of the public keys of former members that had no inventory entry, so that their names are unknown."""
 ACCESS_VERBS = frozenset(name for name, verb in VERBS.items() if verb.changes_access)

@@ -18,10 +18,11 @@ from tomllib import loads
 
 ROOT = Path(__file__).parents[2]
 CACHE = Path(os.environ.get("QD_TEST_HOSTS", "/var/tmp/quarterdeck-hosts"))
-SUITE, SUITE_PYTHON = "bookworm", "3.11"
-"""The usual release of Debian and the version of its Python, which the operator's machine has."""
-PYTHON = "3.13"
-"""The agent's own Python. Not imported from `tui.deploy`, so that this module runs without any package."""
+SUITE = "bookworm"
+PYTHON = (ROOT / ".python-version").read_text().strip()
+"""The Python of the operator's machine and of the agents."""
+RELEASE_PYTHONS = ("3.11", "3.13")
+"""The Pythons that the latest release runs on in the tests: Debian's, and the one that it brings to a host."""
 PACKAGES = (
     "systemd,systemd-sysv,libpam-systemd,dbus,openssh-server,iproute2,procps,python3,sudo,nginx-light,nftables,"
     "curl,podman,runc,containernetworking-plugins"
@@ -136,16 +137,18 @@ def drill_programs(suite: str = SUITE) -> Path:
 
 
 def arm_programs() -> Path:
-    """Returns a folder with the files of qemu-user, and of Debian's Python and coreutils for 64-bit ARM."""
-    arm = _packages("arm-packages", (f"python{SUITE_PYTHON}", "coreutils"), foreign_arch="arm64")
+    """Returns a folder with the files of qemu-user, and of Debian's coreutils and a Python for 64-bit ARM."""
+    arm = _packages("arm-packages", ("coreutils",), foreign_arch="arm64")
     emulator = _packages("qemu-user", ("qemu-user-static",))
 
     def make(folder: Path) -> None:
         folder.mkdir()
         for package in (*arm.glob("*.deb"), *emulator.glob("*.deb")):
             run("dpkg-deb", "-x", package, folder)
+        python = ("-c", "conda-forge", "--platform=linux-aarch64", "--no-pyc", f"python={PYTHON}")
+        run("micromamba", "create", "-qy", "-p", folder / "python", *python)
 
-    return made_once(folder_for("arm-programs", arm.name + emulator.name), make)
+    return made_once(folder_for("arm-programs", arm.name + emulator.name + PYTHON), make)
 
 
 def registry_programs() -> Path:
@@ -212,26 +215,27 @@ def receiver_programs() -> Path:
     return made_once(CACHE / "receivers", make) / "bin"
 
 
-def dependency_wheels(*platforms: str) -> Path:
-    """Returns a folder with the wheels of pip and of Quarterdeck's dependencies, in the versions of requirements.txt:
-    for the operator's Python and for the agent's. It includes the extra `nats` and the build backend, for tests that
-    install them. `platforms` are the wheel tags of another machine."""
-    pins = "\n".join(re.findall(r"^[\w.-]+==[^\\\n]+", (ROOT / "requirements.txt").read_text(), re.MULTILINE))
+def dependency_wheels(*platforms: str, pythons: tuple[str, ...] = (PYTHON,)) -> Path:
+    """Returns a folder with the wheels of pip and of Quarterdeck's dependencies, in the locked versions. It includes the
+    extra `nats`, the build backend and uv, for tests that install them. `platforms` are another machine's wheel tags."""
+    pins = "\n".join(
+        re.findall(r"^[\w.-]+==[^\\\n]+", (ROOT / "requirements-dev.txt").read_text(), re.MULTILINE)
+    )
     pyproject = loads((ROOT / "pyproject.toml").read_text())
     project = pyproject["project"]
     wanted = project["dependencies"] + project["optional-dependencies"]["nats"]
-    wanted += pyproject["build-system"]["requires"]
+    wanted += [*pyproject["build-system"]["requires"], "uv"]
 
     def make(folder: Path) -> None:
         folder.mkdir()
         (folder / "pins.txt").write_text(pins)
         pip = (agent_python() / "python/bin/python3", "-m", "pip")
-        for version in (SUITE_PYTHON, PYTHON):
+        for version in pythons:
             only = ("--only-binary=:all:", f"--python-version={version}")
             only += tuple(f"--platform={platform}" for platform in platforms)
             run(*pip, "download", *only, "-c", "pins.txt", "pip", *wanted, cwd=folder)
 
-    recipe = " ".join((SUITE_PYTHON, PYTHON, pins, str(wanted), *platforms))
+    recipe = " ".join((*pythons, pins, str(wanted), *platforms))
     return made_once(folder_for("wheels", recipe), make)
 
 

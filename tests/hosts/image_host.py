@@ -21,7 +21,7 @@ printf '[global]\\nno-index = true\\nfind-links = /wheels\\n' >etc/pip.conf
 cp -L --parents /bin/sh /lib64/ld-linux* /lib/*/libc.so.6 /lib/*/lib{m,dl,rt,util,pthread,resolv,gcc_s}.so.? .
 tar c . | ENGINE import --change 'ENV PATH=/usr/local/bin:/bin' - localhost/base
 """
-"""Completes and imports a stand-in for python:3.13-slim, whose pip needs no network."""
+"""Completes and imports a stand-in for python:3.15-slim, whose pip needs no network."""
 SETTINGS = {"QD_CPU_BUDGET": "100", "QD_IGNORE_HARDWARE": "*", "QD_DISK_FULL": "99", "QD_NO_MDNS": "1"}
 """All hosts see the load and the disk of the machine that runs the tests."""
 

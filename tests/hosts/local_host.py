@@ -13,7 +13,9 @@ class LocalHost:
     """A folder that takes the place of a host, with one agent. A loop keeps the agent running, as for a user without a
     service manager. Its user lets nobody else read new files."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, runner: str = sys.executable) -> None:
+        """`runner` is the Python that runs the installer."""
+        self._runner = runner
         self.python = {"path": sys.executable, "version": list(sys.version_info[:2])}
         self.code = code = folder / "code"
         self.place = {
@@ -28,7 +30,7 @@ class LocalHost:
         size, program = ssh_login._program()
         what = {"do": do, **self.place, "python": self.python, **more}
         done = subprocess.run(
-            [sys.executable, "-c", f"import sys; exec(sys.stdin.buffer.read({size}))"],
+            [self._runner, "-c", f"import sys; exec(sys.stdin.buffer.read({size}))"],
             input=program + json.dumps(what).encode() + b"\n" + payload,
             capture_output=True,
             timeout=120,

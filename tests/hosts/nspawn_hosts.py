@@ -13,7 +13,7 @@ from pathlib import Path
 
 import psutil
 
-from tests.hosts.downloads import debian_template, run
+from tests.hosts.downloads import PYTHON, agent_python, debian_template, run
 from tests.waiting import wait_until
 
 BOOT_S = 120.0
@@ -104,6 +104,14 @@ class NspawnHost(SshHost):
         self.write("etc/sudoers.d/tests", settings + "\n")
         command = self.ssh_command(f"usermod -aG sudo {USER} && chpasswd")
         subprocess.run(command, input=f"{USER}:{password}\n".encode(), check=True)
+
+    def install_python(self) -> None:
+        """Installs the Python that Quarterdeck needs, under its versioned name. `python3` remains Debian's."""
+        (self.root / "opt/python").mkdir()
+        run(
+            "cp", "-a", agent_python() / "python/bin", agent_python() / "python/lib", self.root / "opt/python"
+        )
+        (self.root / f"usr/local/bin/python{PYTHON}").symlink_to(f"/opt/python/bin/python{PYTHON}")
 
     def write(self, name: str, text: str) -> None:
         """Writes a file of the host. `name` is relative to its root."""

@@ -19,6 +19,8 @@ from uv import find_uv_bin
 
 from tests.fleet.terminal import Terminal
 from tests.hosts.downloads import (
+    PYTHON,
+    RELEASE_PYTHONS,
     ROOT,
     agent_python,
     dependency_wheels,
@@ -38,7 +40,7 @@ export UV_PYTHON_INSTALL_MIRROR=file:///srv/python UV_PYTHON_DOWNLOADS_JSON_URL=
 """
 """The network has no way out, so packages and the agent's Python come from folders that the manual's settings name."""
 INSTALL = """\
-python3 -m venv --without-pip ~/{venv}
+{python} -m venv --without-pip ~/{venv}
 ~/{venv}/bin/python $(ls /srv/wheels/pip-*.whl)/pip install --quiet pip quarterdeck
 """
 """The template has no python3-venv, so pip comes from its wheel."""
@@ -50,9 +52,9 @@ def build_wheel(source: Path, folder: Path) -> None:
     run(sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", folder, cwd=source)
 
 
-def _make_mirror(folder: Path) -> None:
+def make_mirror(folder: Path, version: str = PYTHON) -> None:
     """Fills a folder with the agent's Python and a list of builds, in uv's layout."""
-    python = agent_python()
+    python = agent_python(version)
     number = run(python / "python/bin/python3", "--version").split()[1]
     archive = folder / f"20260101/cpython-{number}+20260101-x86_64-unknown-linux-gnu-install_only.tar.gz"
     archive.parent.mkdir(parents=True)
@@ -99,14 +101,15 @@ class Operator:
         self.write(".ssh/id_ed25519", (network.folder / "key").read_text()).chmod(0o600)
         self.write(".ssh/id_ed25519.pub", (network.folder / "key.pub").read_text())
         shutil.copytree(dependency_wheels(), self.machine.root / "srv/wheels")
-        _make_mirror(self.machine.root / "srv/python")
+        make_mirror(self.machine.root / "srv/python")
+        self.machine.install_python()
 
     def _install(self, shared: Path) -> None:
         self._prepare()
 
         def install(folder: Path) -> None:
             build_wheel(ROOT, self.machine.root / "srv/wheels")
-            self.output(INSTALL.format(venv=".local/quarterdeck"))
+            self.output(INSTALL.format(python=f"python{PYTHON}", venv=".local/quarterdeck"))
             run("cp", "-a", self.home / ".local", folder)
 
         run("cp", "-anT", made_once(shared / "installed", install), self.home / ".local")
@@ -174,13 +177,17 @@ class Operator:
     @contextlib.contextmanager
     def using_release(self, version: str) -> Iterator[None]:
         """Makes `qd` the program of a released version, until the block ends."""
+        sources = f"/srv/{version}"
+        settings = PROFILE.replace("/srv/wheels", sources).replace("/srv/python", f"{sources}/python")
         if not (self.home / version).exists():
-            wheels = shutil.copytree(dependency_wheels(), self.machine.root / "srv" / version)
+            wheels = self.machine.root / "srv" / version
+            shutil.copytree(dependency_wheels(pythons=RELEASE_PYTHONS), wheels)
+            make_mirror(wheels / "python", RELEASE_PYTHONS[-1])
             with tempfile.TemporaryDirectory() as source:
                 build_wheel(code_of(version, Path(source), "."), wheels)
-            self.output(f"export PIP_FIND_LINKS=/srv/{version}; {INSTALL.format(venv=version)}")
+            self.output(settings + INSTALL.format(python="/usr/bin/python3", venv=version))
         profile = (self.home / ".profile").read_text()
-        self.write(".profile", f"{profile}export PATH=~/{version}/bin:$PATH\n")
+        self.write(".profile", f"{profile}{settings}export PATH=~/{version}/bin:$PATH\n")
         try:
             yield
         finally:

@@ -8,21 +8,22 @@ import shutil
 
 import pytest
 
-from tests.hosts.downloads import SUITE_PYTHON, arm_programs, dependency_wheels, run
+from tests.hosts.downloads import PYTHON, arm_programs, dependency_wheels, run
 from tests.hosts.nspawn_hosts import NspawnHost
 from tests.hosts.operator_machine import Operator
 from tests.hosts.receivers import Receivers
 from tests.waiting import eventually, wait_until
 from tui.deploy.bundle.platform import Platform
+from tui.deploy.bundle.python_builds import AGENT_PYTHON
 
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(1800)]
 
-DEBIAN_12_ON_ARM = Platform((3, 11), "aarch64", ("glibc", 2, 36))
+DEBIAN_12_ON_ARM = Platform(AGENT_PYTHON, "aarch64", ("glibc", 2, 36))
 ELF_MACHINE = slice(18, 20)
 AARCH64 = (183).to_bytes(2, "little")
 X86_HOSTS = ("web-1", "web-2")
 # With `-0`, Python takes the script for its own executable, and so starts its child processes in the emulator too.
-LAUNCHER = '#!/bin/sh\nexec /usr/bin/qemu-aarch64-static -0 "$0" /usr/libexec/{name} "$@"\n'
+LAUNCHER = '#!/bin/sh\nexec /usr/bin/qemu-aarch64-static -0 "$0" {program} "$@"\n'
 CHECKS = """
 [[check]]
 name = "site"
@@ -38,15 +39,20 @@ on = "node=pi"
 
 
 def make_arm_host(host: NspawnHost) -> None:
-    """Replaces the host's Python and `uname` with their ARM builds. Debian's libraries of two architectures coexist."""
+    """Installs ARM builds of Python and `uname`. Debian's libraries of two architectures coexist."""
     programs = arm_programs()
     libraries = ("lib/ld-linux-aarch64.so.1", "lib/aarch64-linux-gnu", "usr/lib/aarch64-linux-gnu")
-    for path in (*libraries, f"usr/lib/python{SUITE_PYTHON}"):
+    for path in libraries:
         run("cp", "-a", programs / path, host.root / "usr/lib")
     shutil.copy(programs / "usr/bin/qemu-aarch64-static", host.root / "usr/bin")
-    for program in (programs / f"usr/bin/python{SUITE_PYTHON}", programs / "bin/uname"):
-        shutil.copy(program, host.root / "usr/libexec")
-        host.write(f"usr/bin/{program.name}", LAUNCHER.format(name=program.name))
+    shutil.copy(programs / "bin/uname", host.root / "usr/libexec")
+    host.write("usr/bin/uname", LAUNCHER.format(program="/usr/libexec/uname"))
+    run("cp", "-a", programs / "python", host.root / "opt")
+    python = f"opt/python/bin/python{PYTHON}"
+    (host.root / python).rename(host.root / "opt/python/bin/arm")
+    host.write(python, LAUNCHER.format(program="/opt/python/bin/arm"))
+    (host.root / python).chmod(0o755)
+    (host.root / f"usr/bin/python{PYTHON}").symlink_to(f"/{python}")
 
 
 @pytest.fixture(scope="module")

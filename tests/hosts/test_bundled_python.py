@@ -22,7 +22,7 @@ command = ["sh", "-c", 'exec "$QD_PYTHON" /srv/counter.py']
 all = true
 restart_on_update = false
 """
-REMOVE_PYTHON = "rm -r /usr/bin/python3* /usr/lib/python3*"
+REMOVE_PYTHON = "rm -rf /usr/bin/python3* /usr/lib/python3* /usr/local/bin/python3* /opt/python"
 
 
 @pytest.fixture(scope="module")
@@ -53,6 +53,10 @@ def test_host_without_python_becomes_a_member_and_runs_programs_of_the_sdk(
     assert "gets Python 3." in plan["plan"] and " MB)" in plan["plan"]
     assert hosts[0].ssh("ls /opt").stdout == ""
     assert operator.deploy(bare, "--mesh", "lab")[0]["result"] == "done"
+    (refused,) = operator.deploy(debian, "--python", "system")
+    assert "has Python 3.11." in refused["reason"] and f"`qd deploy {debian} --json`" in refused["reason"]
+    assert hosts[1].ssh("ls /opt").stdout == ""
+    hosts[1].install_python()
     assert operator.deploy(debian, "--python", "system")[0]["result"] == "done"
     python = operator.python_of("bare")
     assert python["bundled"], python

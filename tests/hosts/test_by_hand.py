@@ -7,11 +7,18 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from tests.hosts.downloads import ROOT, dependency_wheels, venv_packages
-from tests.hosts.operator_machine import build_wheel
+from tests.hosts.operator_machine import build_wheel, make_mirror
 from tests.manual import setup_example
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(1200)]
+
+UV_SETTINGS = """\
+no-index = true
+find-links = ["/srv/wheels"]
+python-install-mirror = "file:///srv/python"
+python-downloads-json-url = "/srv/python/builds.json"
+"""
 
 
 def run_example(host, start, token=""):
@@ -19,13 +26,15 @@ def run_example(host, start, token=""):
 
 
 def provide_packages(host):
-    """Stands in for Debian's mirror and PyPI, because the network has no way out."""
+    """Stands in for Debian's mirror, PyPI and uv's Python builds, because the network has no way out."""
     shutil.copytree(venv_packages(), host.root / "srv/debs")
     shutil.copytree(dependency_wheels(), host.root / "srv/wheels")
     host.write("etc/apt/sources.list", "")
     host.write(
         "etc/pip.conf", "[global]\nno-index = true\nfind-links = /srv/wheels\n[install]\ncompile = false\n"
     )
+    make_mirror(host.root / "srv/python")
+    host.write("etc/uv/uv.toml", UV_SETTINGS)
     host.output("dpkg --force-unsafe-io -i /srv/debs/*.deb")
 
 

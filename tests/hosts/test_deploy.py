@@ -15,7 +15,7 @@ from tests.hosts.downloads import ROOT
 from tests.hosts.nspawn_hosts import USER, HostNetwork, NspawnHost
 from tests.hosts.operator_machine import Operator, build_wheel
 from tests.waiting import wait_until
-from tui.deploy.installer.version_trial import COMPILE_TIMEOUT_S, UPDATE_COMMAND_TIMEOUT_S, UPGRADE_TIMEOUT_S
+from tui.deploy.installer.version_trial import UPDATE_COMMAND_TIMEOUT_S, UPGRADE_TIMEOUT_S
 
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(1800)]
 
@@ -148,7 +148,7 @@ def test_trial_that_is_cut_short_by_the_line_or_the_plug_ends_with_the_version_b
         wait_until(
             lambda: hosts[1].ssh("readlink /opt/quarterdeck/current").stdout == before,
             "the host has rolled back",
-            COMPILE_TIMEOUT_S + UPDATE_COMMAND_TIMEOUT_S + UPGRADE_TIMEOUT_S,
+            UPDATE_COMMAND_TIMEOUT_S + UPGRADE_TIMEOUT_S,
         )
 
 

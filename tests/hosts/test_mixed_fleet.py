@@ -47,7 +47,6 @@ CASES = {
     "one-off": Case("exit 3", {"profiles": ["by-hand"]}, RUN_ONCE, "failed", False, "exit status 3"),
 }  # fmt: skip
 SUITES = {"deb-12": "bookworm", "deb-13": "trixie"}
-AGENT_PID = "systemctl show -P MainPID quarterdeck"
 SOCKETS = {"podman": "/run/podman/podman.sock", "docker": "/run/docker.sock"}
 SPEC = '[[daemon]]\nname = "{0}"\ncontainer = "{0}-adopted-and-stopped"\nall = true\n'
 
@@ -100,10 +99,7 @@ def engines(operator: Operator) -> list[tuple[NspawnHost, str]]:
             host.output(
                 f"set -e; systemctl start {engine}.socket\n{IMAGE.format(engine=engine)}{compose(engine)} up -d"
             )
-    operator.output("qd deploy root@deb-12 --mesh lab --python system")
-    agent = hosts[0].output(AGENT_PID)
-    operator.output("qd deploy root@deb-12 root@deb-13 --python bundled")
-    assert hosts[0].output(AGENT_PID) == agent, "the step from Python 3.11 to 3.13 is done in place"
+    operator.make_mesh(*SUITES)
     operator.apply("".join(map(SPEC.format, SOCKETS)))
     wait_until(
         lambda: [row["state"] for row in operator.ask("daemons")] == ["running"] * 4, "all are adopted", 120
@@ -116,8 +112,7 @@ def test_hosts_have_other_engines_and_the_same_python(
 ) -> None:
     versions = [host.output(f"{engine} --version").split()[2].partition(".")[0] for host, engine in engines]
     assert versions == ["4", "20", "5", "26"]
-    assert operator.output("python3 --version").startswith("Python 3.11.")
-    assert [operator.python_of(name)["version"][:5] for name in SUITES] == ["3.13."] * 2
+    assert [operator.python_of(name)["version"][:5] for name in SUITES] == ["3.15."] * 2
 
 
 def test_compose_project_is_listed_restarted_and_entered_on_each_engine(

@@ -58,7 +58,7 @@ def _install_files(target: Path, *arguments: str | Path) -> None:
 def _install_locked(wanted: Sequence[str], target: Path) -> None:
     """Installs packages and their dependencies, with the versions and hashes of requirements.txt.
 
-    That file also lists the development tools, so a download first determines which entries are needed.
+    That file also lists the build backend, so a download first determines which entries are needed.
     """
     locked = locked_requirements(Path("requirements.txt").read_text())
     with tempfile.TemporaryDirectory() as folder:
@@ -92,7 +92,7 @@ def _own_loader() -> Path:
     """Returns the dynamic loader of this process."""
     match = re.search(r"/\S*/ld-linux\S*", Path("/proc/self/maps").read_text())
     if match is None:
-        sys.exit("base image: has no recent glibc; use one such as python:3.13-slim")
+        sys.exit("base image: has no recent glibc; use one such as python:3.15-slim")
     return Path(match[0])
 
 
@@ -141,7 +141,7 @@ def _compile(prefix: Path) -> None:
         os.utime(source, (now_s, now_s))
     CODE.parent.mkdir(parents=True)
     CODE.symlink_to(prefix)
-    subprocess.run([PYTHON, "-I", "-Xno_debug_ranges", "-m", "tui.deploy.compile_code"], check=True)
+    subprocess.run([PYTHON, "-I", "-m", "tui.deploy.compile_code"], check=True)
     subprocess.run([PYTHON, "-I", "-m", "compileall", "-q", prefix], check=True)
 
 

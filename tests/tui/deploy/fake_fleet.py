@@ -32,7 +32,7 @@ from discovery.errors import Refused
 from discovery.identity import Identity
 from discovery.rpc import Declaration
 from discovery.versions import LEVEL
-from tests.tui.deploy.fake_host import OLD, FakeHost, OrderFailed, archive
+from tests.tui.deploy.fake_host import OLD, FakeHost, OrderFailed, library_archive, own_archive
 from tests.virtual_clock import InlineLoop
 from tui.cli.commands.setup.deploy import deploy
 from tui.cli.commands.setup.undeploy import undeploy
@@ -50,7 +50,7 @@ from tui.ops.access_change import Spread
 from tui.ops.admit_nodes import id_of
 from tui.ops.scope import Scope
 
-PYTHON = "3.13.1-cccc"
+PYTHON = "3.15.1-cccc"
 TOO_OLD = "0.6.0-ffff"
 
 
@@ -80,13 +80,15 @@ class FakeSsh:
     async def reopen(self) -> None:
         await self.fleet.record(f"{self.host.name} reconnect")
 
-    async def order(self, order: dict[str, Any], payload: bytes | Path, python: str, sudo: bool) -> Any:
+    async def order(self, order: dict[str, Any], payload: ssh_login.Payload, python: str, sudo: bool) -> Any:
         assert self.host.path(python).exists()
         self.fleet.sudo_used.add(sudo)
         self.fleet.orders.append({**order, "payload": payload})
         await self.fleet.record(f"{self.host.name} {order['do']}")
+        if isinstance(payload, list):
+            payload = b"".join(path.read_bytes() for path in payload)
         try:
-            return self.host.execute(order, payload.read_bytes() if isinstance(payload, Path) else payload)
+            return self.host.execute(order, payload)
         except OrderFailed as error:
             raise ssh_login.HostError(str(error)) from error
 
@@ -267,9 +269,9 @@ class FakeFleet:
         self._replace_connections(patch)
 
     def _replace_connections(self, patch: pytest.MonkeyPatch) -> None:
-        (self.folder / "full.tgz").write_bytes(archive())
-        (self.folder / "own.tgz").write_bytes(archive(with_libraries=False))
-        python = PythonArchive("3.13.1", "x86_64", "glibc", "cccc", self.folder / "full.tgz")
+        (self.folder / "libraries.tgz").write_bytes(library_archive())
+        (self.folder / "own.tgz").write_bytes(own_archive())
+        python = PythonArchive("3.15.1", "x86_64", "glibc", "cccc", self.folder / "libraries.tgz")
         patch.setattr(python_choice, "python_from", lambda path, home: python)
         patch.setattr(python_choice, "bundle_for", self._bundle)
         patch.setattr(ssh_login, "login", self._login)
@@ -290,7 +292,7 @@ class FakeFleet:
 
     def _bundle(self, *_: object) -> Bundle:
         number = self.version.partition("-")[0]
-        return Bundle(number, self.version, self.folder / "full.tgz", "libs", self.folder / "own.tgz")
+        return Bundle(number, self.version, self.folder / "libraries.tgz", "libs", self.folder / "own.tgz")
 
     @contextlib.asynccontextmanager
     async def _login(self, to: str, *_: object) -> AsyncIterator[FakeSsh]:

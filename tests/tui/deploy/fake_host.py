@@ -76,12 +76,23 @@ class Agent:
         return self.arguments[self.arguments.index(flag) + 1]
 
 
-@cache
-def archive(with_libraries: bool = True, digest: str = "libs") -> bytes:
+def archive(with_libraries: bool = True) -> bytes:
     """Returns the payload of a tiny version."""
-    files = {"own.py": "own", "libraries.json": json.dumps({"digest": digest, "files": ["dep/lib.py"]})}
-    if with_libraries:
-        files["dep/lib.py"] = "library"
+    return own_archive() + library_archive() if with_libraries else own_archive()
+
+
+@cache
+def own_archive() -> bytes:
+    return _packed({"own.py": "own", "tui/__pycache__/own.pyc": "bytecode"})
+
+
+@cache
+def library_archive() -> bytes:
+    listing = json.dumps({"digest": "libs", "files": ["dep/lib.py"]})
+    return _packed({"dep/lib.py": "library", "libraries.json": listing})
+
+
+def _packed(files: dict[str, str]) -> bytes:
     buffer = io.BytesIO()
     with tarfile.open(fileobj=buffer, mode="w:gz") as tar:
         for name, text in files.items():
@@ -174,7 +185,7 @@ class FakeHost:
             "folder": str(self.folder),
             "units": "" if self.service == "loop" else str(self.units),
             "user": self.is_user,
-            "python": {"path": str(self.python), "version": [3, 13]},
+            "python": {"path": str(self.python), "version": [3, 15]},
         }
         return self.execute({"do": do, **place, **fields}, payload)
 
@@ -312,13 +323,10 @@ class FakeHost:
     def _run(self, argv: list[str], input: bytes, timeout: float, **options: Any) -> Any:
         line = " ".join(argv)
         if "-m" in argv:
-            assert not any(name.startswith(("QD_", "PYTHON")) for name in options["env"])
+            assert not any(name.startswith(("QD_", "PYTHON")) for name in options.get("env", ()))
             version = Path(argv[0]).parents[1].name
             start = argv.index("-m")
             line = f"{self.current if version == 'current' else version}: {' '.join(argv[start + 1 :])}"
-            if "tui.deploy.compile_code" in argv:
-                assert argv[-1] == str(self.code / "current")
-                line = line.removesuffix(f" {argv[-1]}")
             if "tui.cli" in argv:
                 assert argv[-2:] == ["--home", str(self.home)]
                 line = line.replace("tui.cli", "qd").partition(" --home")[0]
@@ -356,7 +364,7 @@ class FakeHost:
         if "tui.deploy.bind_check" in argv:
             return "no address there" if argv[-1] == "missing0" else ""
         if "-V" in argv:
-            return "Python 3.13.1\n"
+            return "Python 3.15.1\n"
         if "tui.deploy.reclaim_home" in argv:
             return "[]"
         if "tui.deploy.join_host" in argv:

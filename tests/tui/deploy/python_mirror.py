@@ -21,7 +21,7 @@ def elf(machine: int = 62, more: bytes = b"") -> bytes:
     return b"\x7fELF" + bytes(14) + machine.to_bytes(2, "little") + more
 
 
-def python_files(number: str = "3.11.9", program: bytes | None = None) -> dict[str, bytes]:
+def python_files(number: str = "3.15.9", program: bytes | None = None) -> dict[str, bytes]:
     """Returns the files of a Python build, each with a few bytes."""
     minor = number.rpartition(".")[0]
     return {
@@ -49,7 +49,7 @@ def archive_of(files: Mapping[str, bytes]) -> bytes:
     return packed.getvalue()
 
 
-def build_list(archive: bytes, number: str = "3.11.9", **more: Any) -> dict[str, Any]:
+def build_list(archive: bytes, number: str = "3.15.9", **more: Any) -> dict[str, Any]:
     """Returns a list in uv's format that has one build for x86_64 with glibc."""
     major, minor, patch = map(int, number.split("."))
     entry = {

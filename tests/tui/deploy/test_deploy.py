@@ -4,14 +4,12 @@ unit."""
 import asyncio
 import fcntl
 import importlib.metadata
-import io
 import json
 import os
 import shutil
 import socket
 import subprocess
 import sys
-import tarfile
 import tomllib
 import zipfile
 from pathlib import Path
@@ -29,7 +27,8 @@ from agent.system.home import Home
 from agent.system.install.systemd_unit import UnitPaths, unit_text
 from discovery.errors import LocalError
 from tests.hosts.local_host import LocalHost
-from tests.needs import small_disk
+from tests.needs import OLD_PYTHON, needs, small_disk
+from tests.tui.deploy.fake_host import archive
 from tests.tui.deploy.python_mirror import archive_of
 from tui.cli.commands.setup.undeploy import _report_not_installed
 from tui.deploy.bundle import packages
@@ -175,6 +174,13 @@ except AttributeError:
     rich.console.Console().print_exception()
 """
 """Uses the libraries of which files are left out."""
+RUNS_SENT_BYTECODE = """
+import asyncio, asyncssh, agent.node.node
+from agent.exec.self_test import READER, Greeting
+for function in (asyncssh.read_private_key, agent.node.node.Node.run):
+    assert function.__annotate__ is None and function.__doc__ is None
+assert asyncio.run(READER.run(Greeting("web"), 60)) == "web"
+"""
 
 
 def files_of(version: Path) -> dict[str, int]:
@@ -187,17 +193,19 @@ def test_package_is_installed_completely_or_not_at_all(tmp_path: Path) -> None:
     home = Home.open(tmp_path / "operator")
     parcel = bundle_for(this_machine(), home, None)
     assert parcel == bundle_for(this_machine(), home, None)
-    here, data = LocalHost(tmp_path), parcel.archive.read_bytes()
+    here = LocalHost(tmp_path)
+    own = parcel.own_archive.read_bytes()
+    data = own + parcel.library_archive.read_bytes()
     more = {"version": parcel.version, "programs": {"qd": "tui.cli"}}
-    assert "incomplete" in here.order("put", data[: len(data) // 2], **more)["failed"]
+    assert "incomplete" in here.order("put", data[:100_000], **more)["failed"]
     folder = tmp_path / "code" / "versions" / parcel.version
     assert not [*folder.parent.iterdir()]
     assert here.order("put", data, **more) == {"done": None}
     (here.code / "current").symlink_to(folder)
     library = next(folder.rglob("_rust*.so"))
     assert here.order("stand")["done"]["libraries"] == parcel.libraries
-    own, later = parcel.own_archive.read_bytes(), folder.with_name("9-b")
-    without = more | {"version": later.name, "has_libraries": True}
+    later = folder.with_name("9-b")
+    without = more | {"version": later.name, "shared_libraries": parcel.libraries}
     assert here.order("put", own, **without) == {"done": None}
     assert library.samefile(later / library.relative_to(folder))
     assert files_of(later) == files_of(folder)
@@ -219,10 +227,18 @@ def test_package_is_installed_completely_or_not_at_all(tmp_path: Path) -> None:
     )
     assert printed.stdout.startswith(f"quarterdeck {parcel.number} (build "), printed.stderr
     subprocess.run([folder / "bin" / "python3", "-c", USE_LIBRARIES], check=True, cwd="/", timeout=300)
-    with tarfile.open(fileobj=io.BytesIO(data)) as file:
-        assert not [name for name in file.getnames() if "__pycache__" in name or name.startswith(("/", ".."))]
+    subprocess.run([folder / "bin" / "python3", "-c", RUNS_SENT_BYTECODE], check=True, cwd="/")
+    assert not host_facts.damaged_file(folder), "Python has replaced bytecode"
     assert here.order("remove") == {"done": {"there": True}}
     assert not (tmp_path / "code").exists()
+
+
+@needs(OLD_PYTHON)
+def test_installer_runs_on_the_oldest_python_of_an_installed_agent(tmp_path: Path) -> None:
+    here = LocalHost(tmp_path, OLD_PYTHON)
+    assert here.order("put", archive(), version="1-a", programs={}) == {"done": None}
+    assert here.order("stand")["done"]["there"]
+    assert here.order("remove") == {"done": {"there": True}}
 
 
 def test_upgrade_without_room_leaves_neither_its_part_nor_its_python(tmp_path: Path) -> None:
@@ -333,7 +349,7 @@ FACTS = {
     "installed": {"system": False, "user": False},
     "home_of": "",
     "address": "10.0.0.5",
-    "python": {"path": "/usr/bin/python3.11", "version": [3, 11], "number": "3.11.2"},
+    "python": {"path": "/usr/bin/python3.15", "version": [3, 15], "number": "3.15.2"},
     "brought": None,
     "pythons": {"system": [], "user": []},
 }
@@ -360,7 +376,7 @@ def inspected(to: str, facts: dict[str, Any], **stand: Any) -> InspectedHost:
 
 def planned(host: InspectedHost) -> PlannedHost:
     python, bundle = (
-        HostPython("3.11.2", "/usr/bin/python3", False),
+        HostPython("3.15.2", "/usr/bin/python3", False),
         packages.Bundle("1", "1-a", Path(__file__), "same", Path(os.devnull)),
     )
     return PlannedHost(host, Settings("lab", "web", "compute"), TagChange({}, ()), (), python, bundle)

@@ -288,9 +288,10 @@ def test_upgrade_takes_the_answering_host_last_and_copies_no_libraries(fleet: Fa
     assert {(row["result"], row["version"], row["build"]) for row in rows} == {("done", "0.9.0", NEW)}
     assert fleet.events_of("run") == ["web-2 run", "web-1 run", "web-3 run"]
     assert fleet.steps_of("web-3") == "connect look stand put damaged_keys run"
-    assert {
-        (order["payload"].name, order["has_libraries"]) for order in fleet.orders if order["do"] == "put"
-    } == {("own.tgz", True)}
+    uploads = [
+        (order["payload"], order["shared_libraries"]) for order in fleet.orders if order["do"] == "put"
+    ]
+    assert uploads == [([fleet.folder / "own.tgz"], "libs")] * 3
     assert fleet.running_versions() == [NEW] * 3
 
 
@@ -355,7 +356,7 @@ def test_rollout_stops_at_an_up_to_date_host_that_fails_its_self_test(fleet: Fak
     fleet.start("web-1 web-2", NEW)
     fleet.deploy("web-1")
     fleet.hosts["web-1"].failing_self_test = {NEW}
-    assert "can't run commands" in assert_stopped_after_first_host(fleet, "web-1 web-2", "self-test")
+    assert "can't run programs" in assert_stopped_after_first_host(fleet, "web-1 web-2", "self-test")
 
 
 @pytest.mark.parametrize(
@@ -391,7 +392,7 @@ def test_dry_run_shows_the_plan_and_changes_nothing(fleet: FakeFleet) -> None:
         assert fleet.events == fleet.events_of("connect", "look", "stand")
         return row["plan"]
 
-    assert "node web-1 of lab, as a system service; gets Python 3.13.1 and Quarterdeck 0.8.0" in plan("web-1")
+    assert "node web-1 of lab, as a system service; gets Python 3.15.1 and Quarterdeck 0.8.0" in plan("web-1")
     assert fleet.home.meshes() == []
     fleet.start("web-1")
     assert plan("web-1 --max-role admin --bind :: --metrics off") == "nothing to do"

@@ -1,4 +1,4 @@
-"""Builds the archive for a host: Quarterdeck and its requirements, from the local installation or from wheels.
+"""Builds the archives for a host: Quarterdeck and its requirements, from the local installation or from wheels.
 
 Each package comes from the first source with a build for the host's platform: the `--wheels` folder, the local
 installation, the download cache, or the package index. From the cache and the index, the locally installed version of
@@ -8,18 +8,16 @@ the package is chosen.
 import hashlib
 import importlib.metadata
 import importlib.util
-import io
 import json
 import logging
-import os
 import platform
 import re
 import shutil
 import subprocess
 import sys
-import tarfile
 import zipfile
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from email.parser import HeaderParser
 from functools import partial
@@ -34,6 +32,15 @@ from agent.system.install.build_id import DISTRIBUTION, PACKAGES
 from discovery.errors import LocalError
 from discovery.versions import is_too_old_release
 from tui.deploy.bundle.platform import Platform
+from tui.deploy.bundle.tar_file import STAMP, write_archive
+from tui.deploy.compile_code import (
+    File,
+    can_compile_for,
+    compile_modules,
+    compiler_id,
+    is_compiled,
+    is_own_compiler,
+)
 from tui.deploy.installer.host_facts import LIBRARIES, Libraries
 
 logger = logging.getLogger(__name__)
@@ -50,9 +57,6 @@ LEFT_OUT = re.compile(
 STORE = ".packages"
 FETCH_TIMEOUT_S = 600.0
 ARCHIVES_KEPT = 24
-COMPRESSION = 4
-STAMP = 946_684_800
-"""Fixed modification time of every archived file, so that equal content gives equal archives."""
 
 
 @dataclass(frozen=True)
@@ -75,18 +79,16 @@ class Package:
 
 @dataclass(frozen=True)
 class Bundle:
-    """The Quarterdeck archives built for one platform, with and without third-party libraries."""
+    """The archives of Quarterdeck and of its third-party libraries, built for one platform."""
 
     number: str
     """Quarterdeck's version."""
     version: str
     """Release number plus content hash, as `X.Y.Z-1a2b3c4d`. Names the version's folder on the host."""
-    archive: Path
-    """Archive of Quarterdeck and its third-party libraries."""
+    library_archive: Path
     libraries: str
     """Hash of the third-party libraries, which shows whether a host already has them."""
     own_archive: Path
-    """Archive of Quarterdeck alone, for a host that already has the same third-party libraries."""
 
 
 def this_machine() -> Platform:
@@ -102,52 +104,46 @@ def bundle_for(machine: Platform, home: Home, wheels: Path | None, python: str =
     `python` names the uploaded interpreter. It is part of the version hash, so a new Python gives a new version.
     """
     store = home.state / STORE
-    found = packages_for(machine, home, wheels)
+    found = collect_packages(machine, store / machine.slug, wheels)
     number = found[DISTRIBUTION].version
     if is_too_old_release(number):
         raise LocalError(f"quarterdeck {number}: too old to be deployed; use the qd of that version")
     own = sorted(found.pop(DISTRIBUTION).contents())
     others = sorted(item for package in found.values() for item in package.contents())
-    libraries: Libraries = {"digest": _digest("", others), "files": [name for name, _ in others]}
-    own.append((LIBRARIES, json.dumps(libraries).encode()))
-    version = f"{number}-{_digest(machine.slug + python, own)[:8]}"
-    archive = _packed(store / f"{version}.tar.gz", own + others)
-    own_archive = _packed(store / f"{version}-own.tar.gz", own)
-    return Bundle(number, version, archive, libraries["digest"], own_archive)
+    # Another release, from `--wheels`, may need other bytecode. The host then runs that release's compiler.
+    compiles = can_compile_for(machine.python) and is_own_compiler(own)
+    compiler = compiler_id() if compiles else b""
+    own_digest = _digest(compiler, own)
+    libraries = _digest(compiler, others)
+    own_archive = store / f"{number}-{own_digest[:16]}.tar.gz"
+    library_archive = store / f"libraries-{libraries[:16]}.tar.gz"
+    with ThreadPoolExecutor() as pool:
+        packing = pool.submit(_pack, own_archive, own, compiles)
+        _pack(library_archive, others, compiles, libraries)
+        packing.result()
+    version_digest = hashlib.sha256(f"{machine.slug} {python} {own_digest} {libraries}".encode()).hexdigest()
+    return Bundle(number, f"{number}-{version_digest[:8]}", library_archive, libraries, own_archive)
 
 
-def _digest(start: str, contents: Iterable[tuple[str, bytes]]) -> str:
-    digest = hashlib.sha256(start.encode())
+def _digest(start: bytes, contents: Iterable[File]) -> str:
+    digest = hashlib.sha256(start)
     for name, data in contents:
         digest.update(f"{name}\0{len(data)}\0".encode())
         digest.update(data)
     return digest.hexdigest()
 
 
-def _packed(archive: Path, contents: Iterable[tuple[str, bytes]]) -> Path:
-    """Writes `contents` to `archive` unless that file exists, and evicts the oldest cached archives. Returns `archive`."""
+def _pack(archive: Path, files: list[File], compiles: bool, libraries: str = "") -> None:
+    """Writes an archive unless it exists. The archive of the libraries, whose hash is `libraries`, lists its files."""
     if archive.exists():
         archive.touch()
-        return archive
-    store = archive.parent
-    store.mkdir(parents=True, exist_ok=True, mode=0o700)
-    new = store / f".{archive.name}.{os.getpid()}"
-    with tarfile.open(new, "w:gz", compresslevel=COMPRESSION) as file:
-        for name, data in contents:
-            entry = tarfile.TarInfo(name)
-            entry.size = len(data)
-            entry.mtime = STAMP
-            entry.mode = 0o644
-            file.addfile(entry, io.BytesIO(data))
-    new.replace(archive)
-    for old in sorted(store.glob("*.tar.gz"), key=lambda path: path.stat().st_mtime)[:-ARCHIVES_KEPT]:
-        old.unlink(missing_ok=True)
-    return archive
-
-
-def packages_for(machine: Platform, home: Home, wheels: Path | None) -> dict[str, Package]:
-    """Returns the packages for a platform, using the download cache in `home`. Raises LocalError if one is unavailable."""
-    return collect_packages(machine, home.state / STORE / machine.slug, wheels)
+        return
+    if compiles:
+        files = files + compile_modules([file for file in files if is_compiled(file[0])], STAMP)
+    if libraries:
+        listing: Libraries = {"digest": libraries, "files": [name for name, _ in files]}
+        files = [*files, (LIBRARIES, json.dumps(listing).encode())]
+    write_archive(archive, ((name, 0o644, data) for name, data in files), keep=ARCHIVES_KEPT)
 
 
 def collect_packages(machine: Platform, cache: Path, wheels: Path | None) -> dict[str, Package]:

@@ -23,7 +23,7 @@ class Platform:
 
     @property
     def slug(self) -> str:
-        """Returns the platform as a folder name, such as `cp313-glibc2.36-x86_64`."""
+        """Returns the platform as a folder name, such as `cp315-glibc2.36-x86_64`."""
         return f"cp{self.python[0]}{self.python[1]}-{self.libc[0]}{self.libc[1]}.{self.libc[2]}-{self.arch}"
 
     @cached_property

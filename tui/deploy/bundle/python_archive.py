@@ -4,7 +4,6 @@ Tests, headers, pip and Tk are left out, because no agent and no daemon needs th
 """
 
 import hashlib
-import io
 import logging
 import os
 import re
@@ -16,8 +15,10 @@ from pathlib import Path, PurePosixPath
 from agent.system.home import Home
 from agent.system.install.interpreter import BUNDLED_MARKER
 from discovery.errors import LocalError
-from tui.deploy.bundle.python_builds import Build, download, uv_setting
-from tui.deploy.installer.host_facts import MIN_PYTHON, PythonRecord
+from tui.deploy.bundle.python_builds import AGENT_PYTHON, Build, download, uv_setting
+from tui.deploy.bundle.tar_file import STAMP, Entry, write_archive
+from tui.deploy.compile_code import can_compile_for, compile_modules, compiler_id
+from tui.deploy.installer.host_facts import PythonRecord
 
 logger = logging.getLogger(__name__)
 
@@ -28,18 +29,30 @@ LEFT_OUT = re.compile(
     r"|config-.*|lib-dynload/(_tkinter|_test|_ctypes_test|_?xx).*"
 )
 """Files of the standard library that are not sent."""
+RARELY_USED = re.compile(
+    r"(_pyrepl|curses|dbm|multiprocessing|profiling|unittest|venv|wsgiref|xmlrpc|concurrent/interpreters)/.*"
+    r"|encodings/(cp|mac_|iso|euc_|shift_|koi8).*"
+    r"|(_pydatetime|_pydecimal|_pyio|bdb|doctest|ftplib|imaplib|mailbox|optparse|pdb|pickletools|pydoc|turtle)\.py"
+)
+"""Modules of the standard library that are sent without bytecode. Python compiles them if they are ever imported."""
+SHARED_LIBRARY = re.compile(rb"lib[\w.+-]*\.so[\w.]*(?=\0)")
 ELF_MAGIC = b"\x7fELF"
 MACHINES = {62: "x86_64", 183: "aarch64"}
 """Architecture names by the `e_machine` number in an ELF header."""
 KEPT = 6
 """Number of Python archives to keep in the cache on the operator's machine."""
-COMPRESSION = 4
-STAMP = 946_684_800
 
-type Entry = tuple[str, int, bytes | str]
-"""One file: its path below `python`, its mode, and its content or the target of its symbolic link."""
 type Files = Mapping[str, tuple[int, bytes | str]]
 """The files of a Python installation: relative path to (mode, content or symlink target)."""
+
+
+class PythonTooOld(LocalError):
+    """The Python that the operator has named is older than AGENT_PYTHON."""
+
+
+def minor_version(number: str) -> tuple[int, int]:
+    major, minor = number.split(".")[:2]
+    return int(major), int(minor)
 
 
 @dataclass(frozen=True)
@@ -47,7 +60,7 @@ class PythonArchive:
     """A trimmed Python interpreter, archived for upload to hosts with a given architecture and C library."""
 
     number: str
-    """The Python version, such as 3.13.9."""
+    """The Python version, such as 3.15.1."""
     arch: str
     libc: str
     digest: str
@@ -60,14 +73,13 @@ class PythonArchive:
 
     @property
     def version(self) -> tuple[int, int]:
-        major, minor = self.number.split(".")[:2]
-        return int(major), int(minor)
+        return minor_version(self.number)
 
 
 def bundled_python(build: Build, home: Home, say: Callable[[str], None]) -> PythonArchive:
     """Returns the upload archive for a Python build. Downloads and repacks the build unless it is cached."""
     store = _store(home)
-    cached = _find_cached(store, build.sha256[:8]) if build.sha256 else None
+    cached = _find_cached(store, _short_digest(build.sha256)) if build.sha256 else None
     if cached:
         logger.debug("Python %s for %s is cached", build.number, build.arch)
         return cached
@@ -93,7 +105,7 @@ def python_from(source: Path, home: Home) -> PythonArchive:
             with source.open("rb") as file:
                 digest = hashlib.file_digest(file, "sha256")
         store = _store(home)
-        short = digest.hexdigest()[:8]
+        short = _short_digest(digest.hexdigest())
         return _find_cached(store, short) or _pack(source, store, short)
     except tarfile.TarError as error:
         raise LocalError(f"{source}: not a .tar.gz ({error}); {LAYOUT}") from error
@@ -105,8 +117,13 @@ def _store(home: Home) -> Path:
     return home.state / ".packages" / "python"
 
 
+def _short_digest(source_digest: str) -> str:
+    """Returns the hash that names an archive, given the hash of its source."""
+    return hashlib.sha256(source_digest.encode() + compiler_id()).hexdigest()[:8]
+
+
 def _find_cached(store: Path, digest: str) -> PythonArchive | None:
-    """Returns the cached Python archive whose source has the hash `digest`; None if there is no such archive."""
+    """Returns the cached Python archive with the hash `digest`; None if there is no such archive."""
     for path in store.glob(f"*-{digest}.tar.gz"):
         number, arch, libc = path.name.removesuffix(f"-{digest}.tar.gz").split("-")
         path.touch()
@@ -126,16 +143,17 @@ def _pack(source: Path, store: Path, digest: str) -> PythonArchive:
     if arch is None or not binary.startswith(ELF_MAGIC):
         raise LocalError(f"{source}: its Python is not for Linux on {' or '.join(MACHINES.values())}")
     number = _python_version(files, stdlib)
-    if tuple(map(int, number.split(".")[:2])) < MIN_PYTHON:
-        raise LocalError(
-            f"{source}: has Python {number}, and {MIN_PYTHON[0]}.{MIN_PYTHON[1]} or newer is needed"
-        )
+    version = minor_version(number)
+    if version < AGENT_PYTHON:
+        raise PythonTooOld(f"{source}: has Python {number}")
     libc = "musl" if b"/ld-musl-" in binary else "glibc"
-    store.mkdir(parents=True, exist_ok=True, mode=0o700)
     path = store / f"{number}-{arch}-{libc}-{digest}.tar.gz"
-    _write_archive(path, files, stdlib)
-    for old in sorted(store.glob("*.tar.gz"), key=lambda each: each.stat().st_mtime)[:-KEPT]:
-        old.unlink(missing_ok=True)
+    sent = {name: files[name] for name in sorted(_needed(files, stdlib))}
+    if can_compile_for(version):
+        sent |= _bytecode(sent, stdlib)
+    # The marker comes last, so its presence on the host shows that the upload was complete.
+    sent[BUNDLED_MARKER] = (0o644, b"")
+    write_archive(path, ((f"{TOP}/{name}", *file) for name, file in sent.items()), keep=KEPT)
     return PythonArchive(number, arch, libc, digest, path)
 
 
@@ -160,7 +178,7 @@ def _find_stdlib(files: Files, interpreter: str) -> str | None:
     matching = f"lib/{PurePosixPath(interpreter).name}"
     if matching in folders:
         return matching
-    return max(folders, key=lambda name: (len(name), name), default=None)  # 3.13 sorts after 3.9
+    return max(folders, key=lambda name: (len(name), name), default=None)  # 3.15 sorts after 3.9
 
 
 def _python_version(files: Files, stdlib: str) -> str:
@@ -173,17 +191,14 @@ def _python_version(files: Files, stdlib: str) -> str:
     return stdlib.removeprefix("lib/python")
 
 
-def _write_archive(path: Path, files: Files, stdlib: str) -> None:
-    temporary = path.with_name(f".{path.name}.{os.getpid()}")
-    try:
-        with tarfile.open(temporary, "w:gz", compresslevel=COMPRESSION) as packed:
-            for name in sorted(_needed(files, stdlib)):
-                _add(packed, f"{TOP}/{name}", *files[name])
-            # The marker comes last, so its presence on the host shows that the upload was complete.
-            _add(packed, f"{TOP}/{BUNDLED_MARKER}", 0o644, b"")
-        temporary.replace(path)
-    finally:
-        temporary.unlink(missing_ok=True)
+def _bytecode(files: Files, stdlib: str) -> Files:
+    """Compiles the standard library."""
+    sources = []
+    for name, (_, content) in files.items():
+        is_module = name.endswith(".py") and not RARELY_USED.fullmatch(name.removeprefix(f"{stdlib}/"))
+        if is_module and isinstance(content, bytes):
+            sources.append((name, content))
+    return {name: (0o644, bytecode) for name, bytecode in compile_modules(sources, STAMP)}
 
 
 def _needed(files: Files, library: str) -> list[str]:
@@ -206,20 +221,7 @@ def _referenced_libraries(content: bytes | str, libraries: set[str]) -> set[str]
         content = f"{content}\0".encode()
     elif not content.startswith(ELF_MAGIC):
         return set()
-    return {name for name in libraries if f"{name.removeprefix('lib/')}\0".encode() in content}
-
-
-def _add(packed: tarfile.TarFile, name: str, mode: int, content: bytes | str) -> None:
-    entry = tarfile.TarInfo(name)
-    entry.mtime = STAMP
-    entry.mode = mode & 0o755 | 0o644
-    if isinstance(content, str):
-        entry.type = tarfile.SYMTYPE
-        entry.linkname = content
-        packed.addfile(entry)
-    else:
-        entry.size = len(content)
-        packed.addfile(entry, io.BytesIO(content))
+    return libraries & {f"lib/{name.decode()}" for name in SHARED_LIBRARY.findall(content)}
 
 
 def _files_of_folder(source: Path) -> Iterator[Entry]:
@@ -230,7 +232,7 @@ def _files_of_folder(source: Path) -> Iterator[Entry]:
     # `top` may be a prefix such as /usr, of which only Python's own files are wanted.
     paths = [*top.glob("bin/python3*"), *top.glob("lib/*.so*"), *top.glob("include/python3.*/patchlevel.h")]
     for library in top.glob("lib/python3.*"):
-        if library.resolve().name == library.name:  # skips aliases, such as conda's python3.1 for python3.11
+        if library.resolve().name == library.name:  # skips aliases, such as conda's python3.1 for python3.15
             paths += library.rglob("*")
     for path in sorted(paths):
         name = path.relative_to(top).as_posix()
@@ -260,7 +262,7 @@ class HostPython:
     """The Python interpreter that a host's agent runs on: uploaded by `qd deploy` (`bundled`), or the system's."""
 
     number: str
-    """The Python version, such as 3.13.9."""
+    """The Python version, such as 3.15.1."""
     path: str
     """Path of the interpreter on the host."""
     bundled: bool
@@ -269,8 +271,7 @@ class HostPython:
 
     @property
     def version(self) -> tuple[int, int]:
-        major, minor = self.number.split(".")[:2]
-        return int(major), int(minor)
+        return minor_version(self.number)
 
     @property
     def name(self) -> str:

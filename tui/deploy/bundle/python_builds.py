@@ -26,15 +26,14 @@ from urllib.parse import unquote, urlsplit, urlunsplit
 
 from agent.system.network.root_certificates import roots_of_curl, trust
 from discovery.errors import LocalError
-from tui.deploy.installer.host_facts import MIN_PYTHON
 
 logger = logging.getLogger(__name__)
 
 LIST = Path(__file__).with_name("pythons.json")
 SOURCE = "https://github.com/astral-sh/python-build-standalone/releases/download"
 """The prefix of a build's URL that UV_PYTHON_INSTALL_MIRROR replaces."""
-AGENT_PYTHON = (3, 13)
-"""The Python that agents get, and that the tests on hosts use. An agent takes 10 MiB more on 3.15."""
+AGENT_PYTHON = (3, 15)
+"""The Python that agents get, and the oldest that they run on."""
 LIBCS = {"gnu": "glibc", "musl": "musl"}
 ARCHES = ("x86_64", "aarch64")
 SOCKET_TIMEOUT_S = 20.0
@@ -100,7 +99,7 @@ def list_builds() -> list[Build]:
     text = _with_retries(lambda: b"".join(_read_chunks(list_url)))
     found = [*read_builds(text)]
     if not found:
-        raise LocalError(f"{shown(list_url)}: lists no Python for Linux in uv's format")
+        raise LocalError(f"{shown(list_url)}: lists no Python 3.{AGENT_PYTHON[1]} for Linux in uv's format")
     return found
 
 
@@ -123,14 +122,14 @@ def read_builds(text: bytes) -> Iterator[Build]:
 
 
 def _parse_build(entry: Mapping[str, Any]) -> Build | None:
-    """Converts an entry of uv's download list. Returns None for prereleases, variants and unsupported platforms."""
+    """Converts an entry of uv's download list. Returns None for other versions, variants and unsupported platforms."""
     arch = entry["arch"]
     version = (int(entry["major"]), int(entry["minor"]), int(entry["patch"]))
     if isinstance(arch, str):  # the format of uv before 0.5.24
         arch = {"family": arch}
     if entry.get("variant") or entry.get("prerelease") or arch.get("variant"):
         return None
-    if entry["name"] != "cpython" or entry["os"] != "linux" or version < MIN_PYTHON:
+    if entry["name"] != "cpython" or entry["os"] != "linux" or version[:2] != AGENT_PYTHON:
         return None
     url = str(entry["url"])
     if url.endswith(".zst"):  # a build for developers, in another layout
@@ -140,10 +139,10 @@ def _parse_build(entry: Mapping[str, Any]) -> Build | None:
     return Build(version, arch["family"], LIBCS[entry["libc"]], url, entry.get("sha256"), entry)
 
 
-def choose_build(builds: Iterable[Build], arch: str, libc: str, minor: int) -> Build | None:
-    """Returns the newest build for an architecture and C library, preferring Python 3.`minor`."""
+def choose_build(builds: Iterable[Build], arch: str, libc: str) -> Build | None:
+    """Returns the newest build for an architecture and C library."""
     fitting = (build for build in builds if (build.arch, build.libc) == (arch, libc))
-    return max(fitting, key=lambda build: (build.version[1] == minor, build.version), default=None)
+    return max(fitting, key=lambda build: build.version, default=None)
 
 
 # --- download
@@ -288,16 +287,14 @@ def _sha256(path: Path) -> str:
 
 
 def main() -> None:
-    """Prints the newest build of each Python for each kind of host, in uv's format."""
+    """Prints the newest build for each kind of host, in uv's format."""
     builds = list_builds()
     found = {}
     for arch in ARCHES:
         for libc in LIBCS.values():
-            for minor in sorted({build.version[1] for build in builds}):
-                build = choose_build(builds, arch, libc, minor)
-                if build is not None and build.version[1] == minor:
-                    name = f"cpython-{build.number}-linux-{arch}-{build.entry['libc']}"
-                    found[name] = json.dumps(build.entry)
+            build = choose_build(builds, arch, libc)
+            if build is not None:
+                found[f"cpython-{build.number}-linux-{arch}-{build.entry['libc']}"] = json.dumps(build.entry)
     lines = ",\n".join(f"{json.dumps(key)}: {text}" for key, text in sorted(found.items()))
     sys.stdout.write(f"{{\n{lines}\n}}\n")
 

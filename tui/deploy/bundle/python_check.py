@@ -21,10 +21,8 @@ def is_deploy_target(row: ListedNode, here: str) -> bool:
 
 def python_problems(pythons: Mapping[str, AgentPython], builds: Sequence[Build]) -> list[str]:
     """Returns up to two warnings: for hosts that use the system's Python, which an OS upgrade may replace, and for
-    hosts whose uploaded Python has a newer patch release in `builds`. `pythons` is keyed by hostname."""
-    newest: dict[int, tuple[int, ...]] = {}
-    for build in builds:
-        newest[build.version[1]] = max(build.version, newest.get(build.version[1], ()))
+    hosts whose uploaded Python has a newer release in `builds`. `pythons` is keyed by hostname."""
+    newest = max((build.version for build in builds), default=())
     systems = []
     older = []
     for host, python in pythons.items():
@@ -33,7 +31,7 @@ def python_problems(pythons: Mapping[str, AgentPython], builds: Sequence[Build])
         version = tuple(map(int, re.findall(r"\d+", python.version)[:3]))
         if not python.bundled:
             systems.append(host)
-        elif len(version) == 3 and version < newest.get(version[1], ()):
+        elif len(version) == 3 and version < newest:
             older.append(host)
     found = []
     if systems:

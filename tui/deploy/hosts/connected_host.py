@@ -4,7 +4,6 @@ import logging
 import shlex
 from collections.abc import Awaitable, Callable
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 from agent.system.install.systemd_unit import UnitPaths
@@ -12,7 +11,7 @@ from tui.deploy.hosts.service_choice import Request, means_system
 from tui.deploy.installer.host_facts import SYSTEM_CODE, USER_CODE, shared_home_error
 from tui.deploy.ssh.host_scripts import MAY_SUDO, NOTHING, PROBE, SYSTEM_UNITS, Facts, read_facts
 from tui.deploy.ssh.host_task import HostTask
-from tui.deploy.ssh.ssh_login import ConnectionLost, HostError, PasswordRefused, Ssh
+from tui.deploy.ssh.ssh_login import ConnectionLost, HostError, PasswordRefused, Payload, Ssh
 
 logger = logging.getLogger(__name__)
 
@@ -68,7 +67,7 @@ class ConnectedHost:
     def _sudo(self) -> bool:
         return not self.facts["root"] and not self.place.user
 
-    async def order(self, do: str, payload: bytes | Path = b"", **more: Any) -> Any:
+    async def order(self, do: str, payload: Payload = b"", **more: Any) -> Any:
         """Calls the installer method named `do` (see `on_host.Orders`) on the host, and returns its result."""
         if self.runner is None:
             raise HostError(

@@ -12,9 +12,6 @@ from typing import TypedDict, cast
 
 from tui.deploy.installer.agent_service import processes, read_json, run_command
 
-MIN_PYTHON = (3, 11)
-"""The oldest Python that an agent runs on."""
-NEWEST_MINOR = 20
 SYSTEM_CODE = "/opt/quarterdeck"
 """Code folder of an agent that runs as a system service."""
 USER_CODE = ".local/share/quarterdeck"
@@ -35,7 +32,7 @@ CERTIFICATES = (
 
 
 class PythonRecord(TypedDict, total=False):
-    """A Python interpreter on a host, such as `version` [3, 13], `number` "3.13.9". `bundled` if `qd deploy` uploaded it."""
+    """A Python interpreter on a host, such as `version` [3, 15], `number` "3.15.1". `bundled` if `qd deploy` uploaded it."""
 
     path: str
     version: list[int]
@@ -181,7 +178,7 @@ def shared_home_error(owner: str, code: object) -> str:
 
 
 def write_checksums(folder: Path) -> None:
-    files = (path for path in folder.rglob("*") if not path.is_dir() and path.suffix != ".pyc")
+    files = (path for path in folder.rglob("*") if not path.is_dir())
     sums = {str(path.relative_to(folder)): _checksum(path) for path in files}
     (folder / CHECKSUMS).write_text(json.dumps(sums), encoding="utf-8")
 
@@ -192,6 +189,14 @@ def damaged_file(folder: Path) -> str:
     if not isinstance(sums, dict):
         return CHECKSUMS
     return next((name for name, wanted in sums.items() if _checksum(folder / name) != wanted), "")
+
+
+def remove_unverified_bytecode(folder: Path) -> None:
+    """Deletes the bytecode that Python has written into a version's folder, and that no checksum covers."""
+    verified = read_json(folder / CHECKSUMS, dict) or {}
+    for path in list(folder.rglob("*.pyc")):
+        if str(path.relative_to(folder)) not in verified:
+            path.unlink()
 
 
 def _checksum(path: Path) -> int | None:

@@ -27,8 +27,8 @@ class Order(Record, total=False):
     user: bool
     ssh_port: int | None
     programs: dict[str, str]
-    has_libraries: bool
-    """True if the uploaded archive omits the third-party libraries, because the installed version has the same ones."""
+    shared_libraries: str
+    """The hash of the third-party libraries, if the upload omits them because the installed version has the same ones."""
     leaves: bool
     max_role: str | None
     bind: str | None

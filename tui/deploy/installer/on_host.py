@@ -1,6 +1,7 @@
 """The installer: the part of `qd deploy` that runs on the host, in the system's Python or a previously uploaded one.
 
-The code arrives over ssh, so it uses only the standard library and the modules of `ssh_login.SENT`.
+The code arrives over ssh, so it uses only the standard library and the modules of `ssh_login.SENT`. That Python can be as
+old as `host_scripts.INSTALLER_PYTHON`.
 
 The first line on stdin is the order, a JSON request, followed by its payload. Lines on stdout that begin with MARK
 are responses: progress or the result. Every order is idempotent.
@@ -9,6 +10,7 @@ are responses: progress or the result. Every order is idempotent.
 import contextlib
 import errno
 import fcntl
+import gzip
 import json
 import os
 import shutil
@@ -16,6 +18,7 @@ import signal
 import sys
 import tarfile
 import time
+import zlib
 from collections.abc import Iterator
 from pathlib import Path
 from typing import IO, Any, TypedDict
@@ -72,10 +75,10 @@ def main() -> None:
         done = getattr(Orders(order), order["do"])(sys.stdin.buffer)
     except InstallError as error:
         respond(failed=str(error))
+    except (EOFError, tarfile.TarError, gzip.BadGzipFile, zlib.error) as error:
+        respond(failed=f"the upload is incomplete: {error}")
     except OSError as error:
         respond(failed=os_error_text(error, order["code"]))
-    except (EOFError, tarfile.TarError) as error:
-        respond(failed=f"the upload is incomplete: {error}")
     else:
         respond(done=done)
 

@@ -3,6 +3,7 @@
 This module is sent to the host with `on_host`, so it uses only the standard library and `ssh_login.SENT`.
 """
 
+import gzip
 import os
 import shlex
 import shutil
@@ -31,6 +32,7 @@ PYTHON = {python!a}
 if sys.executable != PYTHON:
     os.execv(PYTHON, [PYTHON, *sys.argv])
 """
+COMPILE_TIMEOUT_S = 300.0
 FULL_BYTES = 2**20
 """A disk counts as full if fewer than this many bytes are free."""
 
@@ -61,17 +63,16 @@ def add_version(install: Installation, payload: IO[bytes]) -> None:
 
 
 def unpack(install: Installation, payload: IO[bytes], new: Path) -> None:
-    """Makes a virtual environment in `new` with the packages of the archive."""
+    """Makes a virtual environment in `new` with the uploaded packages."""
     interpreter = Path(install.order["python"]["path"])
     site = new / "lib" / "python{}.{}".format(*install.order["python"]["version"]) / "site-packages"
     site.mkdir(parents=True)
     (new / "bin").mkdir()
-    with tarfile.open(fileobj=payload, mode="r|gz") as archive:
-        if hasattr(tarfile, "data_filter"):
-            archive.extraction_filter = tarfile.data_filter
-        archive.extractall(site)
-    if install.order.get("has_libraries"):
+    extract(payload, site)
+    if install.order.get("shared_libraries"):
         share_libraries(install, site)
+    if not (site / LIBRARIES).exists():
+        raise EOFError("it ends before the libraries")
     settings = f"home = {interpreter.parent}\ninclude-system-site-packages = false\n"
     (new / "pyvenv.cfg").write_text(settings, encoding="utf-8")
     for name in ("python3", "python"):
@@ -81,7 +82,30 @@ def unpack(install: Installation, payload: IO[bytes], new: Path) -> None:
     if file := fallback_ca_file(new / "bin" / "python3"):
         text = f'import os\n\nos.environ.setdefault("SSL_CERT_FILE", "{file}")\n'
         (site / "sitecustomize.py").write_text(text, encoding="utf-8")
+    if not (site / "tui/__pycache__").exists():  # The operator's machine couldn't compile this version.
+        compiler = [str(new / "bin" / "python3"), "-I", "-m", "tui.deploy.compile_code"]
+        run_command(compiler, timeout=COMPILE_TIMEOUT_S)
     write_checksums(new)
+
+
+def extract(payload: IO[bytes], site: Path) -> None:
+    """Unpacks consecutive .tar.gz archives of plain files. `TarFile.extractall` would take three times as long."""
+    folders = set()
+    with (
+        gzip.GzipFile(fileobj=payload, mode="rb") as stream,
+        tarfile.open(fileobj=stream, mode="r|", ignore_zeros=True) as archive,
+    ):
+        for entry in archive:
+            content = archive.extractfile(entry) if entry.isfile() else None
+            if content is None or entry.name.startswith("/") or ".." in entry.name.split("/"):
+                raise tarfile.ReadError(f"{entry.name} is not a file of a package")
+            path = site / entry.name
+            folder = entry.name.rpartition("/")[0]
+            if folder not in folders:
+                folders.add(folder)
+                path.parent.mkdir(parents=True, exist_ok=True)
+            path.write_bytes(content.read())
+            os.utime(path, (entry.mtime, entry.mtime))  # The bytecode is valid only for this time.
 
 
 def write_program(file: Path, module: str, code: Path, version: str) -> None:
@@ -105,10 +129,10 @@ def share_libraries(install: Installation, site: Path) -> None:
     Hard links need no space, and each version's folder can still be verified and deleted independently.
     """
     digest, source = install.libraries()
-    wanted = read_json(site / LIBRARIES, Libraries)
-    if wanted is None or wanted["digest"] != digest or damaged_file(install.current):
+    listing = read_json(source / LIBRARIES, Libraries)
+    if listing is None or digest != install.order["shared_libraries"] or damaged_file(install.current):
         raise InstallError("its libraries have changed meanwhile; run the command again")
-    for name in set(wanted["files"]):
+    for name in {*listing["files"], LIBRARIES}:
         (site / name).parent.mkdir(parents=True, exist_ok=True)
         try:
             os.link(source / name, site / name)
@@ -126,7 +150,7 @@ def discard(install: Installation, folder: Path) -> None:
 def make_room(install: Installation) -> None:
     """Frees a full disk by deleting the version that was just uploaded, unless that version is in use.
 
-    The disk can fill up even after a successful upload, when the version's bytecode is compiled.
+    The upload may have succeeded, but left no room for the files that a start writes.
     """
     ordered = install.order["version"]
     unused = ordered != install.version() and not install.trial_file.exists()

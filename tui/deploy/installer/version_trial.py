@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import NotRequired, TypedDict, cast
 
 from tui.deploy.installer.agent_service import read_json, write_atomically
-from tui.deploy.installer.host_facts import NodeRow, Record, version_number
+from tui.deploy.installer.host_facts import NodeRow, Record, remove_unverified_bytecode, version_number
 from tui.deploy.installer.host_order import InstallError, last_message, respond
 from tui.deploy.installer.installation import UP, Installation
 from tui.deploy.installer.version_files import remove_unused_pythons
@@ -26,7 +26,6 @@ FIRST_START_TIMEOUT_S = 60.0
 """Maximum wait for the agent to be alive after a first installation, which has no version to roll back to."""
 UPDATE_COMMAND_TIMEOUT_S = 90.0
 """Maximum run time of `qd update`. The command's own timeout excludes loading its code, which is slow on a busy host."""
-COMPILE_TIMEOUT_S = 120.0
 SELF_TEST_TRIES = 3
 """Number of attempts at the self-test, since an agent that has just started may be too busy to respond."""
 KEY_ERRORS = (2, 4)
@@ -61,7 +60,6 @@ class VersionTrial:
         record = self.wanted()
         write_json(install.record_file, {**record, "row": None})
         respond(step="starting the agent")
-        self.compile(record)
         install.switch_to(record["version"])
         self.start(record)
         row = self.wait_until_up(FIRST_START_TIMEOUT_S, record)
@@ -108,10 +106,8 @@ class VersionTrial:
         install.service.set_boot_rollback(previous["version"], install.current)
         respond(step="starting the new version")
         if old_row is None:
-            # The agent may be down because of corrupt bytecode, which no checksum covers.
-            for folder in [*(install.code / "versions" / record["version"]).rglob("__pycache__")]:
-                shutil.rmtree(folder, ignore_errors=True)
-        self.compile(record)
+            # The agent may be down because of corrupt bytecode.
+            remove_unverified_bytecode(install.code / "versions" / record["version"])
         install.switch_to(record["version"])
 
         reason = ""
@@ -224,15 +220,6 @@ class VersionTrial:
         fields = {key: value for key, value in self.order.items() if key in Record.__annotations__}
         return cast(Record, fields)
 
-    def compile(self, record: Record) -> None:
-        """Compiles a version's bytecode in advance, because the update would otherwise time out on a slow host."""
-        flags = ["-Xno_debug_ranges"]  # the columns of tracebacks take memory
-        module = "tui.deploy.compile_code"
-        previous = str(self.install.current)
-        self.install.python(
-            record["version"], module, previous, flags=flags, as_root=True, timeout=COMPILE_TIMEOUT_S
-        )
-
     def start(self, record: Record) -> None:
         """Installs a version's unit, and restarts the service."""
         self.install.install_unit(record["unit"], self.install.wanted_drop_in())
@@ -281,7 +268,7 @@ class VersionTrial:
             else:
                 if check["ok"]:
                     return ""
-                return f"the agent can't run commands: {check.get('reason') or check['text']}"
+                return f"the agent can't run programs: {check.get('reason') or check['text']}"
         return last_message(result.stderr) or f"qd doctor: exit {result.returncode}"
 
     def roll_back(self, restart: bool | None = None, wait: bool = True) -> bool:

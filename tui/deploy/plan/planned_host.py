@@ -5,6 +5,7 @@ import re
 import secrets
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -12,13 +13,13 @@ import msgspec
 
 from agent.system.install.systemd_unit import read_only_drop_in, unit_text
 from tui.deploy.bundle.packages import Bundle
-from tui.deploy.bundle.python_archive import HostPython
+from tui.deploy.bundle.python_archive import HostPython, minor_version
 from tui.deploy.hosts.preflight import code_folder_problem, service_folders_problem
 from tui.deploy.installer.host_facts import NodeRow
 from tui.deploy.join_host import KeyRequest
 from tui.deploy.mesh.host_admission import Standing
 from tui.deploy.plan.node_settings import NamedHost
-from tui.deploy.ssh.ssh_login import HostError
+from tui.deploy.ssh.ssh_login import HostError, Payload
 
 PROGRAMS = {"qd": "tui.cli", "quarterdeck": "tui.cli", "qd-agent": "agent.cli"}
 
@@ -112,6 +113,7 @@ class PlannedHost(NamedHost):
             self._change_text(),
             self.rename_text(),
             self.problem,
+            self.python_text(),
             self.copy_text(),
             self._mode_text(),
             self._adopted_text(),
@@ -124,6 +126,20 @@ class PlannedHost(NamedHost):
             return ""
         return (
             f"will be renamed to {self.new_name}, which restarts its agent and daemons, and keeps its history"
+        )
+
+    def python_text(self) -> str:
+        """Describes the agent's move to another minor version of Python, or between the system's and its own."""
+        before = (self.host.record or {}).get("python") or {}
+        if self.host.is_new or "number" not in before:
+            return ""
+        was_bundled = before.get("bundled", False)
+        if (minor_version(before["number"]), was_bundled) == (self.python.version, self.python.bundled):
+            return ""
+        owners = {True: "its own", False: "the system's"}
+        return (
+            f"moves from {owners[was_bundled]} Python {before['number']} "
+            f"to {owners[self.python.bundled]} Python {self.python.number}"
         )
 
     def _mode_text(self) -> str:
@@ -191,13 +207,13 @@ class PlannedHost(NamedHost):
     def copy_text(self) -> str:
         """Describes the archives to upload and their total size. Returns an empty string if no upload is needed."""
         missing = self._missing()
-        size = sum(path.stat().st_size for path in missing.values())
+        size = sum(path.stat().st_size for path in chain(*missing.values()))
         return f"gets {' and '.join(missing)} ({size / 1e6:.0f} MB)" if missing else ""
 
     def copy_problem(self) -> str:
         """Returns why the host can't install the planned uploads, such as a full disk; else an empty string."""
         host = self.host
-        archives = self._missing().values()
+        archives = [*chain(*self._missing().values())]
         if not archives:
             return ""
         if self.python.archive and self.python.archive.path in archives and host.facts.get("lacks_tar"):
@@ -208,13 +224,13 @@ class PlannedHost(NamedHost):
             return service_folders_problem(host.facts)
         return problem
 
-    def _missing(self) -> dict[str, Path]:
-        """Returns the archives to upload, keyed by a display name such as `Python 3.13.9`."""
+    def _missing(self) -> dict[str, list[Path]]:
+        """Returns the archives to upload, keyed by a display name such as `Python 3.15.1`."""
         found = {}
         if self.python.archive is not None and not self.host.has_python(self.python):
-            found[f"Python {self.python.number}"] = self.python.archive.path
+            found[f"Python {self.python.number}"] = [self.python.archive.path]
         if self.host.installed["version"] != self.bundle.version or self.host.installed["damaged"]:
-            found[f"Quarterdeck {self.bundle.number}"] = self._archive()
+            found[f"Quarterdeck {self.bundle.number}"] = self._archives()
         return found
 
     def _has_libraries(self) -> bool:
@@ -222,8 +238,9 @@ class PlannedHost(NamedHost):
             self.host.installed["libraries"] == self.bundle.libraries and not self.host.installed["damaged"]
         )
 
-    def _archive(self) -> Path:
-        return self.bundle.own_archive if self._has_libraries() else self.bundle.archive
+    def _archives(self) -> list[Path]:
+        bundle = self.bundle
+        return [bundle.own_archive] if self._has_libraries() else [bundle.own_archive, bundle.library_archive]
 
     def notes(self) -> list[str]:
         """Returns warnings for the host's admin."""
@@ -239,7 +256,8 @@ class PlannedHost(NamedHost):
 
     async def put(self) -> None:
         """Uploads and unpacks the planned version, without affecting the running version."""
-        await self._order("put", self._archive(), programs=PROGRAMS, has_libraries=self._has_libraries())
+        shared = self.bundle.libraries if self._has_libraries() else ""
+        await self._order("put", self._archives(), programs=PROGRAMS, shared_libraries=shared)
 
     async def check_bind(self) -> None:
         """Raises HostError if no address of the host matches `--bind`."""
@@ -293,7 +311,7 @@ class PlannedHost(NamedHost):
     def _drop_in(self) -> str:
         return read_only_drop_in(self.settings.arguments(), self.host.place)
 
-    async def _order(self, do: str, payload: bytes | Path = b"", **more: Any) -> Any:
+    async def _order(self, do: str, payload: Payload = b"", **more: Any) -> Any:
         return await self.host.order(
             do, payload, python=self.python.record(), version=self.bundle.version, **more
         )

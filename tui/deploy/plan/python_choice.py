@@ -2,16 +2,21 @@
 
 import asyncio
 import logging
-import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 from agent.system.home import Home
 from discovery.errors import LocalError
-from tui.deploy.bundle.packages import bundle_for, packages_for
-from tui.deploy.bundle.python_archive import HostPython, PythonArchive, bundled_python, python_from
-from tui.deploy.bundle.python_builds import AGENT_PYTHON, Build, choose_build, list_builds
+from tui.deploy.bundle.packages import bundle_for
+from tui.deploy.bundle.python_archive import (
+    HostPython,
+    PythonArchive,
+    PythonTooOld,
+    bundled_python,
+    python_from,
+)
+from tui.deploy.bundle.python_builds import AGENT_PYTHON, choose_build, list_builds
 from tui.deploy.hosts.inspected_host import InspectedHost
 from tui.deploy.hosts.preflight import libc_problem, processor_problem
 from tui.deploy.plan.node_settings import NamedHost
@@ -22,20 +27,28 @@ logger = logging.getLogger(__name__)
 
 BUNDLED = "bundled"
 SYSTEM = "system"
+NEEDED = f"the agent needs Python 3.{AGENT_PYTHON[1]}"
 
 
 class Planner:
     """Chooses the Python and the packages for each host. Hosts with the same platform share downloads and archives."""
 
     def __init__(
-        self, requested: str | None, wheels: Path | None, home: Home, say: Callable[[str], None]
+        self,
+        requested: str | None,
+        wheels: Path | None,
+        home: Home,
+        say: Callable[[str], None],
+        default_command: str = "qd deploy",
     ) -> None:
-        """`requested` is the value of `--python`: `bundled`, `system`, a path, or None."""
+        """`requested` is the value of `--python`: `bundled`, `system`, a path, or None. `default_command` is the
+        operator's command without that option."""
         self._requested = requested
         self._path = None if requested in (None, BUNDLED, SYSTEM) else Path(requested).expanduser().absolute()
         self._wheels = wheels
         self._home = home
         self._say = say
+        self._default_command = default_command
         self._tasks: dict[tuple[object, ...], asyncio.Task[Any]] = {}
 
     async def plan(self, named: NamedHost) -> PlannedHost:
@@ -73,7 +86,7 @@ class Planner:
     async def choose(self, host: InspectedHost) -> HostPython:
         """Returns the Python for a host's agent. Raises HostError if none is available."""
         found = host.facts["python"]
-        system = HostPython(found["number"], found["path"], bundled=False) if found else None
+        system = _if_usable(HostPython(found["number"], found["path"], bundled=False) if found else None)
         unsupported = processor_problem(host.facts)
         if unsupported:
             # No portable build exists for this processor, so only the system's Python can work.
@@ -89,16 +102,23 @@ class Planner:
         keeps_system = self._requested is None and system is not None and host.runs_on_system_python
         if self._requested == SYSTEM or keeps_system:
             if system is None:
-                raise HostError("its system has no Python 3.11 or newer; omit `--python system`")
+                raise self._too_old(
+                    f"its system has Python {found['number']}" if found else "its system has no usable Python"
+                )
             return system
         return await self._upload_or_fallback(host, system)
 
+    def _too_old(self, problem: str) -> HostError:
+        return HostError(f"{problem}, and {NEEDED}; to bring that, run `{self._default_command}`")
+
     async def _upload_or_fallback(self, host: InspectedHost, system: HostPython | None) -> HostPython:
-        """Returns the Python to upload. If the download fails, falls back to a Python that the host already has."""
+        """Returns the Python to upload. If the download fails, falls back to a usable one that the host has."""
         try:
             archive = await self._archive(host)
+        except PythonTooOld as error:
+            raise self._too_old(str(error)) from error
         except LocalError as error:
-            fallback = host.installed_bundled_python() or system
+            fallback = _if_usable(host.installed_bundled_python()) or system
             if self._path is not None or fallback is None:
                 raise
             label = "its current Python" if fallback.bundled else "its system's Python"
@@ -112,10 +132,10 @@ class Planner:
     async def _archive(self, host: InspectedHost) -> PythonArchive:
         if problem := libc_problem(host.facts):
             raise HostError(problem)
-        if self._path is None:
-            return await self._bundled(host)
         arch = host.facts["machine"]
         libc, _ = host.facts["libc"]
+        if self._path is None:
+            return await self._bundled(arch, libc)
         archive = await self._once(python_from, self._path, self._home)
         if (archive.arch, archive.libc) != (arch, libc):
             raise HostError(
@@ -124,35 +144,14 @@ class Planner:
             )
         return archive
 
-    async def _bundled(self, host: InspectedHost) -> PythonArchive:
-        """Returns the archive of the default Python version for agents (AGENT_PYTHON).
-
-        If that version or its wheels are unavailable, falls back to the operator's Python version, for which the
-        locally installed packages can be reused.
-        """
-        arch = host.facts["machine"]
-        libc, _ = host.facts["libc"]
-        builds = await self._once(list_builds)
-        preferred = choose_build(builds, arch, libc, AGENT_PYTHON[1])
-        fallback = choose_build(builds, arch, libc, sys.version_info[1])
-        if preferred is None or fallback is None:
+    async def _bundled(self, arch: str, libc: str) -> PythonArchive:
+        build = choose_build(await self._once(list_builds), arch, libc)
+        if build is None:
             raise LocalError(
                 f"there is no build of Python for {arch} with {libc}; specify one with --python PATH"
             )
-        reason = "not in the list of builds"
-        if preferred.version[:2] == AGENT_PYTHON:
-            if preferred == fallback:
-                return await self._fetch(preferred)
-            try:
-                await self._once(packages_for, host.platform(AGENT_PYTHON), self._home, self._wheels)
-                return await self._fetch(preferred)
-            except LocalError as error:
-                reason = str(error)
-        archive = await self._fetch(fallback)
-        self._say(
-            f"{host.name}: uses Python {archive.number}, because 3.{AGENT_PYTHON[1]} is unavailable: {reason}"
-        )
-        return archive
-
-    async def _fetch(self, build: Build) -> PythonArchive:
         return await self._once(bundled_python, build, self._home, self._say)
+
+
+def _if_usable(python: HostPython | None) -> HostPython | None:
+    return python if python is not None and python.version >= AGENT_PYTHON else None

@@ -12,10 +12,9 @@ from typing import NamedTuple, NotRequired, TypedDict
 from agent.system.install.interpreter import BUNDLED_MARKER
 from agent.system.install.systemd_unit import HOME
 from agent.system.platform import container_paths
+from tui.deploy.bundle.python_builds import AGENT_PYTHON
 from tui.deploy.installer.agent_service import READ_ONLY_DROP_IN
 from tui.deploy.installer.host_facts import (
-    MIN_PYTHON,
-    NEWEST_MINOR,
     OWNER,
     RECORD,
     SYSTEM_CODE,
@@ -27,6 +26,9 @@ from tui.deploy.installer.host_facts import (
 )
 from tui.deploy.installer.host_order import MARK, NOEXEC
 
+INSTALLER_PYTHON = (3, 11)
+"""The oldest Python that can run the installer. It inspects a host before any upload, and removes old agents."""
+NEWEST_MINOR = 20
 ADMINS = ("sudo", "wheel", "admin")
 """Groups whose members may use sudo on common distributions."""
 ARCH_32_BIT = {"x86_64": "i686", "aarch64": "armv7l"}
@@ -83,7 +85,7 @@ file_system() {
 """
 """Shell function `file_system KEY FOLDER`, which prints usage and mount options of the file system that holds, or
 would hold, the folder. Of several mounts at one path, the last counts."""
-_MINORS = " ".join(f"python3.{minor}" for minor in range(NEWEST_MINOR, MIN_PYTHON[1] - 1, -1))
+_MINORS = " ".join(f"python3.{minor}" for minor in range(NEWEST_MINOR, INSTALLER_PYTHON[1] - 1, -1))
 
 PROBE = f"""\
 {_SAY}{_INTACT}{_PLATFORM}{_FILE_SYSTEM}
@@ -157,10 +159,13 @@ try() {{
   for program in "$@"; do
     found=$(command -v "$program" 2>/dev/null) && found=$("$found" -I -c "$ask" 2>/dev/null) || continue
     set -- $found
-    if [ "$1" = {MIN_PYTHON[0]} ] && [ "$2" -ge {MIN_PYTHON[1]} ]; then say "$key" "$found"; return; fi
+    if [ "$1" = 3 ] && [ "$2" -ge "$oldest" ]; then say "$key" "$found"; return; fi
   done
+  return 1
 }}
-key=python; try python3 {_MINORS}
+key=python
+oldest={AGENT_PYTHON[1]}; try python3 {_MINORS} || {{ oldest={INSTALLER_PYTHON[1]}; try python3 {_MINORS}; }}
+oldest={INSTALLER_PYTHON[1]}
 pythons() {{
   names=
   for each in "$2"/python/*; do
@@ -242,6 +247,7 @@ class Facts(TypedDict):
     machine: str
     libc: tuple[str, list[int]]
     python: PythonRecord | None
+    """The system's Python that can run an agent, or else one that can run the installer."""
     brought: PythonRecord | None
     """A working Python that an earlier deployment uploaded."""
     pythons: dict[str, list[str]]

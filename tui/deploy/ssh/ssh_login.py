@@ -68,6 +68,9 @@ RECONNECT_INTERVAL_S = 1.0
 RETRY_PAUSES_S = (0.5, 1.0, 3.0)
 """Pauses before each login retry after sshd has dropped the connection."""
 
+type Payload = bytes | list[Path]
+"""The data that follows a request: bytes, or the content of files."""
+
 
 class HostError(QuarterdeckError):
     """A deployment step failed on a host. The flags `unreachable` and `login` mean no response and failed authentication."""
@@ -264,7 +267,7 @@ class Ssh:
     async def order(
         self,
         request: Mapping[str, object],
-        payload: bytes | Path = b"",
+        payload: Payload = b"",
         *,
         python: str = "python3",
         sudo: bool = False,
@@ -300,8 +303,9 @@ class Ssh:
         greet = f'printf "\\n{MARK}{{\\"{GREETING}\\": 1}}\\n"'
         read = f'dd bs=1 count={len(text.encode())} 2>/dev/null || echo "{NO_DD}" >&2'
         run = f"sh -c '{greet}; eval \"$({read})\"'"
+        files = [payload] if payload else []
         found: dict[str, str] = {}
-        async with contextlib.aclosing(self._run(run, text.encode(), payload or b"", unzip, sudo)) as lines:
+        async with contextlib.aclosing(self._run(run, text.encode(), files, unzip, sudo)) as lines:
             async for line in lines:
                 key, sep, value = line.rstrip("\n").removeprefix(MARK).partition("=")
                 if line.startswith(MARK) and sep:
@@ -311,7 +315,7 @@ class Ssh:
         raise AssertionError("unreachable: `_run` raises at the end of the output")
 
     async def _run(
-        self, command: str, head: bytes, payload: bytes | Path, unzip: bool = False, sudo: bool = False
+        self, command: str, head: bytes, payload: Payload, unzip: bool = False, sudo: bool = False
     ) -> AsyncGenerator[str]:
         """Runs a remote command, sends `head` and `payload` once it has started, and yields its output lines.
 
@@ -405,7 +409,7 @@ def _terminate(process: asyncio.subprocess.Process) -> None:
         os.kill(process.pid, signal.SIGTERM)
 
 
-async def _send(pipe: asyncio.StreamWriter, head: bytes, payload: bytes | Path, unzip: bool) -> None:
+async def _send(pipe: asyncio.StreamWriter, head: bytes, payload: Payload, unzip: bool) -> None:
     # asyncio logs a broken pipe unless its closing is awaited, even after this task was cancelled.
     closing = asyncio.ensure_future(pipe.wait_closed())
     closing.add_done_callback(lambda _: closing.cancelled() or closing.exception())
@@ -415,10 +419,11 @@ async def _send(pipe: asyncio.StreamWriter, head: bytes, payload: bytes | Path, 
         if isinstance(payload, bytes):
             pipe.write(payload)
         else:
-            with gzip.open(payload) if unzip else payload.open("rb") as file:
-                while chunk := file.read(CHUNK):
-                    pipe.write(chunk)
-                    await pipe.drain()
+            for path in payload:
+                with gzip.open(path) if unzip else path.open("rb") as file:
+                    while chunk := file.read(CHUNK):
+                        pipe.write(chunk)
+                        await pipe.drain()
         await pipe.drain()
         pipe.close()
 

@@ -34,7 +34,7 @@ from tui.deploy.plan import python_choice
 from tui.deploy.ssh import ssh_login
 
 MESH = "lab"
-SIMULATED_PROGRAMS = ("tui.deploy.compile_code", "tui.deploy.bind_check", "doctor", "update")
+SIMULATED_PROGRAMS = ("tui.deploy.bind_check", "doctor", "update")
 """The installer's programs that concern an agent's process or code. `FakeHost` plays them."""
 
 
@@ -208,7 +208,7 @@ class Logins:
         self.orders: list[dict[str, Any]] = []
         file = folder / "quarterdeck.tgz"
         file.write_bytes(archive())
-        python = PythonArchive("3.13.1", "x86_64", "glibc", "cccc", file)
+        python = PythonArchive("3.15.1", "x86_64", "glibc", "cccc", file)
         patch.setenv("QD_DEPLOY_PYTHON", str(file))
         patch.setattr(python_choice, "python_from", lambda path, home: python)
         patch.setattr(python_choice, "bundle_for", lambda *_: Bundle("0.9.0", NEW, file, "libs", file))

@@ -16,6 +16,7 @@ import pytest
 from agent.system.home import Home
 from discovery.errors import LocalError
 from tests.tui.deploy.test_deploy import wheel
+from tui.deploy import compile_code
 from tui.deploy.bundle import packages
 from tui.deploy.bundle.packages import ARCHIVES_KEPT, Bundle, bundle_for, collect_packages, this_machine
 from tui.deploy.bundle.platform import Platform
@@ -72,14 +73,30 @@ def fetch_error(root: Path, platform: Platform = ARM) -> str:
     return str(caught.value)
 
 
-def test_own_archive_lists_the_libraries_that_only_the_full_one_has(tmp_path: Path) -> None:
+def test_libraries_have_their_own_archive_which_lists_them(tmp_path: Path) -> None:
     install(tmp_path, "one", "one/a.py", "one/a.pyi", "one/__pycache__/a.pyc", "one.pth", "../bin/one")
     result = bundle(tmp_path)
-    own = files_in(result.own_archive)
+    libraries = files_in(result.library_archive)
     assert result.number == "0.9.0" and result.version.startswith("0.9.0-")
-    assert own.keys() == {"libraries.json", "quarterdeck/__init__.py", "quarterdeck-0.9.0.dist-info/METADATA"}
-    assert json.loads(own["libraries.json"]) == {"digest": result.libraries, "files": ["one/a.py"]}
-    assert files_in(result.archive) == own | {"one/a.py": b""}
+    assert files_in(result.own_archive).keys() == {
+        "quarterdeck/__init__.py",
+        "quarterdeck-0.9.0.dist-info/METADATA",
+    }
+    assert json.loads(libraries.pop("libraries.json")) == {"digest": result.libraries, "files": ["one/a.py"]}
+    assert libraries == {"one/a.py": b""}
+
+
+@pytest.mark.real_time
+@pytest.mark.parametrize(("python", "change", "count"), [(15, b"", 1), (16, b"", 0), (15, b"# other", 0)])
+def test_bytecode_is_sent_only_for_this_python_and_this_compiler(
+    tmp_path: Path, python: int, change: bytes, count: int
+) -> None:
+    install(tmp_path, "one", "one/a.py", "click/b.py")
+    with zipfile.ZipFile(tmp_path / f"quarterdeck-0.9.0-{ANY}.whl", "a") as file:
+        file.writestr("tui/deploy/compile_code.py", Path(compile_code.__file__).read_bytes() + change)
+    result = bundle(tmp_path, replace(ARM, python=(3, python)))
+    for archive in (result.own_archive, result.library_archive):
+        assert sum(name.endswith(".pyc") for name in files_in(archive)) == count
 
 
 def test_version_changes_with_code_libraries_platform_and_python(tmp_path: Path) -> None:
@@ -102,14 +119,15 @@ def test_version_changes_with_code_libraries_platform_and_python(tmp_path: Path)
 
 def test_least_recently_used_archives_are_deleted(tmp_path: Path) -> None:
     install(tmp_path, "one")
-    used = bundle(tmp_path).archive
+    used = bundle(tmp_path).library_archive
     older = [used.with_name(f"{number}.tar.gz") for number in range(ARCHIVES_KEPT)]
     for seconds, path in enumerate([used, *older]):
         path.touch()
         os.utime(path, (seconds, seconds))
     bundle(tmp_path)
-    assert bundle(tmp_path, python="other").archive.exists() and used.exists()
-    assert [path for path in older if not path.exists()] == older[:4]
+    wheel(tmp_path, "quarterdeck-0.9.1", ANY, "one")
+    assert bundle(tmp_path).own_archive.exists() and used.exists()
+    assert [path for path in older if not path.exists()] == older[:3]
 
 
 def test_wheel_is_unpacked_as_an_installer_would(tmp_path: Path) -> None:
@@ -143,7 +161,7 @@ def test_most_specific_allowed_wheel_wins_over_the_installation(tmp_path: Path) 
     (tmp_path / "misnamed.whl").touch()
     for tag in (ANY, "cp313-cp313-manylinux2014_aarch64", "cp313-cp313-manylinux_2_36_aarch64"):
         wheel(tmp_path, "one-1.0rc1", tag, "quarterdeck")
-        assert tag.encode() in files_in(bundle(tmp_path).archive)["one/__init__.py"]
+        assert tag.encode() in files_in(bundle(tmp_path).library_archive)["one/__init__.py"]
 
 
 def test_damaged_wheel_and_old_release_are_refused(tmp_path: Path) -> None:
@@ -270,10 +288,10 @@ def test_download_cache_is_per_platform_and_keeps_other_packages(tmp_path: Path,
     cache.parent.mkdir(parents=True)
     (tmp_path / "site").rename(cache)
     install(tmp_path, "quarterdeck", requires="two")
-    assert "two" in packages.packages_for(ARM, home, None) and not installer.called
+    assert "two" in collect_packages(ARM, cache, None) and not installer.called
     install(tmp_path, "quarterdeck", requires="one-b>=2")
     with pytest.raises(LocalError, match="download of one-b>=2"):
-        packages.packages_for(ARM, home, None)
+        bundle_for(ARM, home, None)
     assert [path.name for path in cache.iterdir()] == ["two-1.5.dist-info"]
 
 
@@ -293,5 +311,5 @@ def test_wheel_is_ranked_by_its_best_tag(tmp_path: Path) -> None:
     best = "cp313-cp313-manylinux2014_aarch64.manylinux_2_36_aarch64"
     wheel(tmp_path, "one-1.0", best)
     wheel(tmp_path, "one-1.0", "cp313-cp313-manylinux_2_28_aarch64")
-    assert best.encode() in files_in(bundle(tmp_path).archive)["one/__init__.py"]
+    assert best.encode() in files_in(bundle(tmp_path).library_archive)["one/__init__.py"]
     assert ARM.runs([best], ARM)

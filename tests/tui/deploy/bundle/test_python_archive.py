@@ -18,7 +18,6 @@ from agent.system.home import Home
 from discovery.errors import LocalError
 from tests.needs import small_disk
 from tests.tui.deploy.python_mirror import PythonMirror, archive_of, build_list, elf, python_files, use_list
-from tests.tui.deploy.test_deploy import inspected, wheel
 from tui.deploy.bundle.python_archive import HostPython, bundled_python, python_from
 from tui.deploy.bundle.python_builds import AGENT_PYTHON, LIST, choose_build, list_builds, read_builds, shown
 from tui.deploy.plan.python_choice import Planner
@@ -37,16 +36,13 @@ def no_settings(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("UV_PYTHON_DOWNLOADS_JSON_URL", str(tmp_path / "missing.json"))
 
 
-def test_list_has_a_build_of_each_python_for_each_kind_of_host() -> None:
+def test_list_has_a_build_for_each_kind_of_host() -> None:
     builds = [*read_builds(LIST.read_bytes())]
     for arch in ("x86_64", "aarch64"):
         for libc in ("glibc", "musl"):
-            for minor in (11, 12, 13, 14):
-                build = choose_build(builds, arch, libc, minor)
-                assert build is not None and build.version[1] == minor and len(build.sha256 or "") == 64
-            newest = choose_build(builds, arch, libc, 99)
-            assert newest is not None and newest.version == max(each.version for each in builds)
-    assert choose_build(builds, "riscv64", "glibc", 13) is None
+            build = choose_build(builds, arch, libc)
+            assert build is not None and build.version[:2] == AGENT_PYTHON and len(build.sha256 or "") == 64
+    assert choose_build(builds, "riscv64", "glibc") is None
 
 
 def test_previews_variants_and_nonsense_in_a_list_are_passed_over() -> None:
@@ -55,14 +51,15 @@ def test_previews_variants_and_nonsense_in_a_list_are_passed_over() -> None:
         {"prerelease": "rc1"},
         {"variant": "freethreaded"},
         {"os": "darwin"},
-        {"minor": 10},
+        {"minor": 14},
+        {"minor": 16},
         {"arch": None},
     ]
-    odd += [{"url": "https://host/cpython-3.11.9-full.tar.zst"}]
+    odd += [{"url": "https://host/cpython-3.15.9-full.tar.zst"}]
     odd += [{"arch": {"family": "x86_64", "variant": "v3"}}, {"patch": "x"}, {"libc": "none"}]
     entries = {str(n): next(iter(build_list(data, **more).values())) for n, more in enumerate(odd)}
     (found,) = read_builds(json.dumps({**entries, "a": 1, **build_list(data)}).encode())
-    assert found.number == "3.11.9"
+    assert found.number == "3.15.9"
     assert (
         [*read_builds(json.dumps(entries).encode())]
         == [*read_builds(b"[]")]
@@ -83,13 +80,13 @@ def test_build_is_fetched_once_from_a_mirror_with_a_login(
         monkeypatch.setenv("UV_PYTHON_INSTALL_MIRROR", mirror.url)
         found = bundled_python(list_builds()[0], home, printed.append)
         assert bundled_python(list_builds()[0], home, printed.append) == found
-    assert (found.number, found.version, found.arch, found.libc) == ("3.11.9", (3, 11), "x86_64", "glibc")
-    assert printed == ["fetching Python 3.11.9 for x86_64 (first time only)"]
-    name = "cpython-3.11.9%2B20260101-x86_64-unknown-linux-gnu-install_only.tar.gz"
+    assert (found.number, found.version, found.arch, found.libc) == ("3.15.9", (3, 15), "x86_64", "glibc")
+    assert printed == ["fetching Python 3.15.9 for x86_64 (first time only)"]
+    name = "cpython-3.15.9%2B20260101-x86_64-unknown-linux-gnu-install_only.tar.gz"
     assert mirror.asked == [f"/builds/20260101/{name}"]
     (kept,) = (tmp_path / "cache").iterdir()
     assert kept.read_bytes() == data and kept.name.endswith(
-        "-cpython-3.11.9-20260101-x86_64-unknown-linux-gnu-install_only.tar.gz"
+        "-cpython-3.15.9-20260101-x86_64-unknown-linux-gnu-install_only.tar.gz"
     )
 
 
@@ -129,27 +126,28 @@ def test_settings_of_uv_toml_count_unless_a_variable_is_set(
         with pytest.raises(LocalError, match=r"missing\.json"):
             bundled_python(list_builds()[0], Home.open(tmp_path / "home"), print)
         monkeypatch.delenv("UV_PYTHON_DOWNLOADS_JSON_URL")
-        assert bundled_python(list_builds()[0], Home.open(tmp_path / "home"), print).number == "3.11.9"
+        assert bundled_python(list_builds()[0], Home.open(tmp_path / "home"), print).number == "3.15.9"
 
 
 @pytest.mark.parametrize("kind", ["archive", "folder", "python folder"])
 def test_python_is_packed_without_what_no_agent_needs(tmp_path: Path, kind: str) -> None:
     source = tmp_path / "python.tar.gz"
-    source.write_bytes(archive_of(python_files("3.13.2", elf(183, b"/lib/ld-musl-aarch64.so.1"))))
+    source.write_bytes(archive_of(python_files("3.15.2", elf(183, b"/lib/ld-musl-aarch64.so.1"))))
     if kind != "archive":
         with tarfile.open(source) as archive:
             archive.extractall(tmp_path / "there")
-        (tmp_path / "there/python/lib/python3.1").symlink_to("python3.13")  # as conda makes it
+        (tmp_path / "there/python/lib/python3.1").symlink_to("python3.15")  # as conda makes it
         source = tmp_path / "there" / ("python" if kind == "python folder" else "")
     found = python_from(source, Home.open(tmp_path / "home"))
-    assert (found.number, found.arch, found.libc) == ("3.13.2", "aarch64", "musl")
+    assert (found.number, found.arch, found.libc) == ("3.15.2", "aarch64", "musl")
     with tarfile.open(found.path) as archive:
         assert archive.getnames() == [
             *(
                 "python/bin/python3",
                 "python/lib/libssl.so.3",
-                "python/lib/python3.13/lib-dynload/_ssl.so",
-                "python/lib/python3.13/os.py",
+                "python/lib/python3.15/lib-dynload/_ssl.so",
+                "python/lib/python3.15/os.py",
+                "python/lib/python3.15/__pycache__/os.cpython-315.pyc",
                 "python/whole",
             )
         ]
@@ -159,7 +157,7 @@ def test_python_is_packed_without_what_no_agent_needs(tmp_path: Path, kind: str)
     ("files", "why"),
     [
         ({"other/bin/python3": elf()}, "has no python/bin/python3"),
-        (python_files("3.10.4"), "has Python 3.10.4, and 3.11 or newer is needed"),
+        (python_files("3.14.4"), "has Python 3.14.4"),
         (python_files(program=elf(40)), "not for Linux on x86_64 or aarch64"),
         (python_files(program=b"#!/bin/sh\n"), "not for Linux on x86_64 or aarch64"),
         (None, "not a .tar.gz"),
@@ -189,7 +187,7 @@ def host(**more: Any) -> Any:
     return SimpleNamespace(**{**given, **more}, facts=facts)
 
 
-OWN = {"path": "/usr/bin/python3.11", "version": [3, 11], "number": "3.11.2"}
+OWN = {"path": "/usr/bin/python3.15", "version": [3, 15], "number": "3.15.2"}
 
 
 @pytest.mark.slow
@@ -218,7 +216,7 @@ def test_host_gets_its_own_python_unless_it_runs_on_the_systems(
             assert found.bundled is bundled, (given, more)
             assert found.path == (f"/opt/q/python/{found.name}/bin/python3" if bundled else OWN["path"])
     for given, more, why in (
-        ("system", {}, "has no Python 3.11 or newer"),
+        ("system", {}, "has no usable Python"),
         (None, {"libc": ["glibc", [2, 17]]}, "has glibc 2.17, and 2.28 or newer"),
         (None, {"machine": "armv7l"}, "is a 32-bit system"),
         (None, {"machine": "aarch64"}, "no build of Python for aarch64 with glibc"),
@@ -233,50 +231,15 @@ def test_host_gets_its_own_python_unless_it_runs_on_the_systems(
             chosen(given, **more)
 
 
-@pytest.mark.slow
-@pytest.mark.skipif(
-    sys.version_info[:2] == AGENT_PYTHON, reason="the packages of this machine fit the agent's Python"
-)
-@pytest.mark.parametrize(
-    ("lacking", "why"),
-    [
-        ("", ""),
-        ("wheel", "no wheel for Python 3.13"),
-        ("download", "No such file"),
-        ("build", "not in the list of builds"),
-    ],
-)
-def test_host_gets_python_3_13_or_else_that_of_this_machine_with_the_reason(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, lacking: str, why: str
-) -> None:
-    here, builds, printed = f"3.{sys.version_info[1]}.1", {}, list[str]()
-    for number in (here, "3.13.2", "3.30.0"):
-        (file := tmp_path / f"{number}.tar.gz").write_bytes(archive_of(python_files(number)))
-        if (lacking, number) != ("build", "3.13.2"):
-            builds |= build_list(file.read_bytes(), number, url=file.as_uri())
-    monkeypatch.setenv("UV_PYTHON_DOWNLOADS_JSON_URL", use_list(tmp_path, builds))
-    if lacking == "download":
-        (tmp_path / "3.13.2.tar.gz").unlink()
-    wheel(tmp_path, "quarterdeck-0.9.0", "py3-none-any", "one")
-    for minor in (sys.version_info[1], *[13] * (lacking != "wheel")):
-        wheel(tmp_path, "one-1.0", f"cp3{minor}-cp3{minor}-manylinux_2_17_x86_64")
-    planner = Planner(None, tmp_path, Home.open(tmp_path / "home"), printed.append)
-    assert asyncio.run(planner.choose(inspected("web", {}))).number == (here if lacking else "3.13.2")
-    said = [line for line in printed if not line.startswith("fetching")]
-    assert [line.startswith(f"web: uses Python {here}, ") and why in line for line in said] == [True] * bool(
-        lacking
-    )
-
-
 def test_host_keeps_a_python_that_fits_when_none_can_be_fetched(tmp_path: Path) -> None:
     printed = list[str]()
     chooser = Planner(None, None, Home.open(tmp_path / "home"), printed.append)
-    brought = HostPython("3.13.1", "/opt/q/python/3.13.1-0a/bin/python3", True)
+    brought = HostPython("3.15.1", "/opt/q/python/3.15.1-0a/bin/python3", True)
     assert asyncio.run(chooser.choose(host(python=OWN))).path == OWN["path"]
     assert asyncio.run(chooser.choose(host(python=OWN, installed_bundled_python=lambda: brought))) is brought
     assert (
         len(printed) == 2
-        and "uses its system's Python, 3.11.2" in printed[0]
+        and "uses its system's Python, 3.15.2" in printed[0]
         and "missing.json" in printed[0]
     )
     with pytest.raises(LocalError, match=r"missing\.json"):
@@ -292,7 +255,7 @@ def test_shell_unpacks_a_python_completely_or_not_at_all(tmp_path: Path, zipped:
 
     def unpack(files: dict[str, bytes]) -> subprocess.CompletedProcess[bytes]:
         data = archive_of(files)
-        words = ["sh", "-c", unpack_script(str(code), "3.11.9-0a", zipped)]
+        words = ["sh", "-c", unpack_script(str(code), "3.15.9-0a", zipped)]
         return subprocess.run(words, input=data if zipped else gzip.decompress(data), capture_output=True)
 
     cut = unpack(files)
@@ -300,16 +263,16 @@ def test_shell_unpacks_a_python_completely_or_not_at_all(tmp_path: Path, zipped:
     for _ in range(2):
         done = unpack({**files, "python/whole": b""})
         assert done.stdout == b"quarterdeck done=yes\n", done.stderr
-    (code / "python/3.11.9-0a/lib/data").write_bytes(b"")
+    (code / "python/3.15.9-0a/lib/data").write_bytes(b"")
     assert unpack({**files, "python/whole": b""}).returncode == 0
-    assert (code / "python/3.11.9-0a/lib/data").read_bytes() == files["python/lib/data"]
-    assert [path.name for path in (code / "python").iterdir()] == ["3.11.9-0a"]
-    assert (code / "python/3.11.9-0a/bin/python3").read_bytes() == program
+    assert (code / "python/3.15.9-0a/lib/data").read_bytes() == files["python/lib/data"]
+    assert [path.name for path in (code / "python").iterdir()] == ["3.15.9-0a"]
+    assert (code / "python/3.15.9-0a/bin/python3").read_bytes() == program
 
 
 def test_full_disk_of_a_host_is_named(tmp_path: Path) -> None:
     with small_disk(tmp_path / "disk", "1m") as disk:
-        script = unpack_script(str(disk / "code"), "3.11.9-0a", True)
+        script = unpack_script(str(disk / "code"), "3.15.9-0a", True)
         data = archive_of({"python/bin/python3": os.urandom(2 << 20)})
         done = subprocess.run(["sh", "-c", script], input=data, capture_output=True)
         assert done.returncode and b"with 0 MB free on the disk: tar: " in done.stderr
@@ -334,10 +297,10 @@ def test_host_with_programs_of_32_bits_gets_none_of_64() -> None:
         ("id", "hostname", "os", "user", "folder", "libc", "ssh", "gzip", "groups", "system"), ""
     )
     texts |= {"owner": "", "machine_id": ""}
-    texts |= {"uid": "0", "machine": "aarch64", "bits": "32", "has_system": "3.13.1-0a", "has_user": ""}
+    texts |= {"uid": "0", "machine": "aarch64", "bits": "32", "has_system": "3.15.1-0a", "has_user": ""}
     facts = read_facts({**texts, "python": "3 11 2 /usr/my programs/python3"})
     assert facts["machine"] == "armv7l" and facts["python"]["path"] == "/usr/my programs/python3"
-    assert facts["root"] and facts["pythons"]["system"] == ["3.13.1-0a"] and not facts["systemd"]
+    assert facts["root"] and facts["pythons"]["system"] == ["3.15.1-0a"] and not facts["systemd"]
 
 
 def test_links_are_followed_and_a_changed_file_gives_another_name(tmp_path: Path) -> None:
@@ -374,17 +337,17 @@ def test_archive_with_a_symlink_cycle_is_refused(tmp_path):
         python_from(tmp_path / "cycle.tar.gz", Home.open(tmp_path / "home"))
 
 
-@pytest.mark.parametrize(("interpreter", "number"), [("python3.11", "3.11"), ("python", "3.12")])
+@pytest.mark.parametrize(("interpreter", "number"), [("python3.16", "3.16"), ("python", "3.17")])
 def test_library_matches_the_interpreter_or_is_the_newest(
     tmp_path: Path, interpreter: str, number: str
 ) -> None:
-    files = {f"python/lib/python3.{minor}/os.py": b"libunused.so\0" for minor in (9, 11, 12)}
+    files = {f"python/lib/python3.{minor}/os.py": b"libunused.so\0" for minor in (9, 16, 17)}
     files |= {
         f"python/bin/{interpreter}": elf(more=b"liba.so.1\0"),
         "python/lib/liba.so.1": elf(more=b"liba.so.1\0"),
     }
     files |= dict.fromkeys(
-        ("python/lib/liba.so", "python/lib/libunused.so", "other/lib/python3.14/os.py"), b""
+        ("python/lib/liba.so", "python/lib/libunused.so", "other/lib/python3.18/os.py"), b""
     )
     source = tmp_path / "python.tar"
     source.write_bytes(gzip.decompress(archive_of(files)))
@@ -409,7 +372,7 @@ def test_library_matches_the_interpreter_or_is_the_newest(
     ("files", "message"),
     [
         ({"python/bin/python3": elf()}, "with its library"),
-        ({"python/lib/python3.13/os.py": b""}, "with its library"),
+        ({"python/lib/python3.15/os.py": b""}, "with its library"),
         (python_files(program=b"JUNK" + elf()[4:]), "not for Linux"),
     ],
 )

@@ -163,10 +163,10 @@ def test_list_of_builds_is_retried_and_must_have_a_build(
         list_builds()
 
 
-def test_newest_build_of_the_wanted_minor_and_c_library_is_chosen() -> None:
-    offers = [((3, 13, 9), "glibc"), ((3, 13, 10), "glibc"), ((3, 13, 11), "musl"), ((3, 14, 0), "glibc")]
+def test_newest_build_for_the_c_library_is_chosen() -> None:
+    offers = [((3, 15, 9), "glibc"), ((3, 15, 10), "glibc"), ((3, 15, 11), "musl")]
     builds = [Build(version, "x86_64", libc, "", None, {}) for version, libc in offers]
-    assert choose_build(builds, "x86_64", "glibc", 13) is builds[1]
+    assert choose_build(builds, "x86_64", "glibc") is builds[1]
 
 
 def test_shipped_list_is_reproduced(server: Server, capsys: pytest.CaptureFixture[str]) -> None:
@@ -183,7 +183,7 @@ def test_store_keeps_only_the_most_recently_used_packed_pythons(server: Server, 
         path.touch()
         os.utime(path, (seconds, seconds))
     bundled_python(server.build, home, print)
-    (tmp_path / "new.tar.gz").write_bytes(archive_of(python_files("3.12.1")))
+    (tmp_path / "new.tar.gz").write_bytes(archive_of(python_files("3.15.1")))
     new = python_from(tmp_path / "new.tar.gz", home).path
     assert {*used.parent.iterdir()} == {used, new, *older[2:]}
 

@@ -110,10 +110,10 @@ def test_host_without_python_is_inspected_again_once_it_has_one(has_gzip: bool) 
     assert host.installed["there"] and not host.installed["blank"]
     with pytest.raises(HostError, match="--python bundled web"):
         asyncio.run(host.order("stand"))
-    archive = PythonArchive("3.13.2", "x86_64", "glibc", "a", Path("python.tar.gz"))
-    python = HostPython("3.13.2", "/opt/quarterdeck/python/3.13.2-a/bin/python3", True, archive)
+    archive = PythonArchive("3.15.2", "x86_64", "glibc", "a", Path("python.tar.gz"))
+    python = HostPython("3.15.2", "/opt/quarterdeck/python/3.15.2-a/bin/python3", True, archive)
     asyncio.run(host.upload_python(python))
-    script = unpack_script("/opt/quarterdeck", "3.13.2-a", has_gzip)
+    script = unpack_script("/opt/quarterdeck", "3.15.2-a", has_gzip)
     host.ssh.script.assert_awaited_with(script, archive.path, unzip=not has_gzip, sudo=True)
     assert host.runner == python.path and host.installed is host.ssh.order.return_value
     host.facts["pythons"] = {"system": [python.name], "user": []}

@@ -63,13 +63,13 @@ def test_identity_of_the_node(changes: Any, expected: Any) -> None:
     [(True, "user", True), (True, "system", False), (False, "user", False)],
 )
 def test_only_an_intact_bundled_python_is_reused(bundled: bool, intact_in: str, is_reused: bool) -> None:
-    python = HostPython("3.13.1", "/code/python/3.13.1-a/bin/python3", True)
+    python = HostPython("3.15.1", "/code/python/3.15.1-a/bin/python3", True)
     record = STARTED | {"python": {"number": python.number, "path": python.path, "bundled": bundled}}
-    host = inspected("web", {"pythons": {"system": [], "user": [], intact_in: ["3.13.1-a"]}}, record=record)
+    host = inspected("web", {"pythons": {"system": [], "user": [], intact_in: ["3.15.1-a"]}}, record=record)
     assert host.installed_bundled_python() == (python if is_reused else None)
     assert host.runs_on_system_python != bundled
     assert not inspected("web", {}, record=RECORD).runs_on_system_python
-    assert host.platform((3, 13)) == Platform((3, 13), "x86_64", ("glibc", 2, 36))
+    assert host.platform((3, 15)) == Platform((3, 15), "x86_64", ("glibc", 2, 36))
 
 
 def test_system_service_is_listed_once_and_only_for_a_user() -> None:
@@ -93,7 +93,7 @@ def test_system_service_is_listed_once_and_only_for_a_user() -> None:
     ("record", "pythons", "true_keys"),
     [
         (None, [], {"blank"}),
-        (None, ["3.13.1-a"], {"blank", "there"}),
+        (None, ["3.15.1-a"], {"blank", "there"}),
         (RECORD, [], {"there", "record", "version", "meshes"}),
     ],
 )

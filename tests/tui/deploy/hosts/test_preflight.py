@@ -28,7 +28,7 @@ from tui.deploy.ssh.ssh_login import HostError
 Plan = Callable[..., PlannedHost]
 ARCHIVE_BYTES = 1_100_000
 NEEDED = 2 * ARCHIVE_BYTES
-HAS_PYTHON = {"pythons": {"system": ["3.13.2-a"], "user": []}}
+HAS_PYTHON = {"pythons": {"system": ["3.15.2-a"], "user": []}}
 
 
 @pytest.fixture
@@ -36,14 +36,13 @@ def bundle_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Mock:
     """Replaces every download, and returns the fake that packs the libraries."""
     archive = tmp_path / "any.tar.gz"
     archive.write_bytes(gzip.compress(bytes(ARCHIVE_BYTES)))
-    python = Mock(return_value=PythonArchive("3.13.2", "x86_64", "glibc", "a", archive))
+    python = Mock(return_value=PythonArchive("3.15.2", "x86_64", "glibc", "a", archive))
     code = tmp_path / "code.tar.gz"
-    code.symlink_to(archive)
+    code.write_bytes(gzip.compress(bytes(ARCHIVE_BYTES // 2)))
     bundle = Mock(return_value=Bundle("2", "2-b", code, "libraries", code))
     monkeypatch.setenv("UV_PYTHON_DOWNLOADS_JSON_URL", str(LIST))
     monkeypatch.setattr(python_choice, "bundled_python", python)
     monkeypatch.setattr(python_choice, "python_from", python)
-    monkeypatch.setattr(python_choice, "packages_for", Mock())
     monkeypatch.setattr(python_choice, "bundle_for", bundle)
     return bundle
 
@@ -160,9 +159,9 @@ def test_packages_are_packed_once_for_each_platform(tmp_path: Path, bundle_for: 
     with asyncio.Runner() as runner:
         for machine in ("x86_64", "aarch64", "x86_64"):
             runner.run(planner.plan(planned(inspected("web", {"machine": machine}))))
-    x86 = Platform((3, 13), "x86_64", ("glibc", 2, 36))
+    x86 = Platform((3, 15), "x86_64", ("glibc", 2, 36))
     assert [call.args for call in bundle_for.call_args_list] == [
-        (platform, home, tmp_path, "3.13.2-a") for platform in (x86, replace(x86, arch="aarch64"))
+        (platform, home, tmp_path, "3.15.2-a") for platform in (x86, replace(x86, arch="aarch64"))
     ]
 
 

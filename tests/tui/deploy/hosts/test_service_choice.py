@@ -46,7 +46,7 @@ def test_host_keeps_its_service_and_a_new_one_gets_the_systems_if_it_can(
         **{key: key == login for key in ("root", "sudo", "sudo_asks")},
         "installed": {key: key in there for key in ("system", "user")},
         "deployed": {"system": record if "system" in there and "no_record" not in there else None},
-        "pythons": {"system": ["3.13.1-a"] if "python" in there else []},
+        "pythons": {"system": ["3.15.1-a"] if "python" in there else []},
         "home_of": "web-2" if "shared_home" in there else "",
     }
     options = dict.fromkeys(asked.split(), True)

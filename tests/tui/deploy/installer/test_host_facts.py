@@ -48,7 +48,7 @@ def test_other_owner_shares_neither_id_nor_name(
     )
 
 
-def test_checksums_cover_links_and_the_execute_bit_but_no_bytecode(tmp_path: Path) -> None:
+def test_checksums_cover_links_the_execute_bit_and_the_uploaded_bytecode(tmp_path: Path) -> None:
     program = write(tmp_path / "bin/qd")
     bytecode = write(tmp_path / "a.pyc")
     link = tmp_path / "python"
@@ -58,8 +58,11 @@ def test_checksums_cover_links_and_the_execute_bit_but_no_bytecode(tmp_path: Pat
     program.chmod(0o700)
     assert damaged_file(tmp_path) == "bin/qd"
     program.chmod(0o400)
-    bytecode.unlink()
+    write(tmp_path / "later.pyc")
     assert damaged_file(tmp_path) == ""
+    bytecode.write_text("changed")
+    assert damaged_file(tmp_path) == "a.pyc"
+    bytecode.write_text("")
     link.unlink()
     assert damaged_file(tmp_path) == "python"
 

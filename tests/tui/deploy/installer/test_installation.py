@@ -121,8 +121,8 @@ def test_recovered_record_has_tags_and_a_python_that_runs(install: Any, run: Moc
     write(install.service.unit, "ExecStart=agent --mesh lab --name web --tag a=b=c --tag d=e")
     assert install.record()["tags"] == {"a": "b=c", "d": "e"}
     assert install.record()["python"] == {} and not install.has_run()
-    run.return_value.stdout = "Python 3.13.1\n"
-    assert install.record()["python"] == {"path": python, "number": "3.13.1", "bundled": bundled}
+    run.return_value.stdout = "Python 3.15.1\n"
+    assert install.record()["python"] == {"path": python, "number": "3.15.1", "bundled": bundled}
 
 
 @pytest.mark.parametrize("open_here", [[True, False], [False, True]])

@@ -22,7 +22,7 @@ from tests.tui.deploy.fake_host import (
     write,
 )
 
-SITE = "lib/python3.13/site-packages"
+SITE = "lib/python3.15/site-packages"
 KEY = "config/meshes/lab/mesh.key"
 REMOVE_SERVICE = [
     STOP,
@@ -81,7 +81,7 @@ def test_damaged_record_is_recovered(tmp_path: Path) -> None:
     record = host.deploy().record
     write(host.code / "deployed.json", '{"mesh": "lab"}')
     found = host.order("stand")
-    python = {"path": str(host.python), "number": "3.13.1", "bundled": True}
+    python = {"path": str(host.python), "number": "3.15.1", "bundled": True}
     assert found["record"] == record | {"tags": {}, "python": python}
     assert found["damaged"] == "deployed.json"
 
@@ -137,10 +137,12 @@ def test_only_a_damaged_version_is_unpacked_again(host: FakeHost) -> None:
     assert host.order("stand")["damaged"] == "" and host.versions == [OLD]
 
 
-def test_truncated_upload_leaves_nothing(host: FakeHost) -> None:
-    with pytest.raises(OrderFailed, match=r"^the upload is incomplete"):
-        host.put(NEW, archive()[:40])
-    assert host.versions == [OLD]
+def test_upload_that_is_cut_anywhere_leaves_nothing(host: FakeHost) -> None:
+    own_bytes = len(archive(with_libraries=False))
+    for size in (40, own_bytes - 1, own_bytes, own_bytes + 1, own_bytes + 40, len(archive()) - 1):
+        with pytest.raises(OrderFailed, match=r"^the upload is incomplete"):
+            host.put(NEW, archive()[:size])
+        assert host.versions == [OLD]
 
 
 @pytest.mark.parametrize("number", [errno.ENOSPC, errno.EDQUOT, errno.EIO])
@@ -163,13 +165,13 @@ def test_noexec_mount_is_refused(host: FakeHost) -> None:
 
 def test_libraries_are_shared_only_if_equal_and_intact(host: FakeHost) -> None:
     library = host.code / "current" / SITE / "dep/lib.py"
-    host.put(NEW, archive(with_libraries=False), has_libraries=True)
+    host.put(NEW, archive(with_libraries=False), shared_libraries="libs")
     assert library.samefile(host.code / "versions" / NEW / SITE / "dep/lib.py")
     with pytest.raises(OrderFailed, match="libraries have changed"):
-        host.put("0.8.0-c", archive(with_libraries=False, digest="other"), has_libraries=True)
+        host.put("0.8.0-c", archive(with_libraries=False), shared_libraries="other")
     library.write_text("damaged")
     with pytest.raises(OrderFailed, match="libraries have changed"):
-        host.put("0.8.0-c", archive(with_libraries=False), has_libraries=True)
+        host.put("0.8.0-c", archive(with_libraries=False), shared_libraries="libs")
 
 
 # --- keys
@@ -379,7 +381,7 @@ def test_start_clears_the_clone_mark_and_survives_an_unwritable_result(host: Fak
 
 
 def test_unexpected_error_of_a_start_is_named_and_stored(host: FakeHost) -> None:
-    host.failures["compile_code"] = KeyError("odd")
+    host.failures["update"] = KeyError("odd")
     for _ in range(2):
         with pytest.raises(OrderFailed, match=r"^KeyError: 'odd'$"):
             host.run(OLD, attempt="one")

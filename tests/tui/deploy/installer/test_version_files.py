@@ -45,15 +45,27 @@ def test_host_without_restorecon_gets_the_version(tmp_path: Path) -> None:
     assert host.versions == [OLD]
 
 
-def test_libraries_need_their_list_and_are_copied_without_hard_links(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_libraries_are_copied_without_hard_links(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     host = FakeHost(tmp_path).deploy()
-    with pytest.raises(OrderFailed, match="libraries have changed"):
-        host.put(NEW, archive_of({"own.py": b""}), has_libraries=True)
     monkeypatch.setattr("os.link", Mock(side_effect=PermissionError))
-    host.put(NEW, archive(with_libraries=False), has_libraries=True)
+    host.put(NEW, archive(with_libraries=False), shared_libraries="libs")
     assert (host.code / "versions" / NEW / SITE / "dep/lib.py").read_text() == "library"
+
+
+def test_host_compiles_only_a_version_that_comes_without_bytecode(tmp_path: Path) -> None:
+    host = FakeHost(tmp_path).deploy()
+    host.put(NEW)
+    assert host.commands == []
+    host.put("9-c", archive_of({"own.py": b""}), shared_libraries="libs")
+    assert host.commands == [".9-c: tui.deploy.compile_code"]
+
+
+@pytest.mark.parametrize("name", ["../outside", "/outside"])
+def test_file_outside_the_packages_is_refused(tmp_path: Path, name: str) -> None:
+    host = FakeHost(tmp_path)
+    with pytest.raises(OrderFailed, match="not a file of a package"):
+        host.put(OLD, archive_of({name: b""}))
+    assert host.versions == []
 
 
 def test_failed_first_upload_keeps_the_python_of_the_installer(tmp_path: Path) -> None:

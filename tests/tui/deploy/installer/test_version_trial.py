@@ -30,10 +30,6 @@ SEE_LOG = "`journalctl -u quarterdeck` there shows more"
 ROLLED_BACK = f"rolled back to version 0.8.0; {SEE_LOG}"
 
 
-def compiling(version: str) -> str:
-    return f"{version}: tui.deploy.compile_code"
-
-
 def self_test(version: str) -> str:
     return f"{version}: qd doctor --self-test --json --mesh lab --via web-1"
 
@@ -71,10 +67,10 @@ def assert_settled_on(host: FakeHost, version: str) -> None:
 # --- first start
 
 
-def test_first_start_compiles_installs_enables_and_starts(joined: FakeHost) -> None:
+def test_first_start_installs_enables_and_starts(joined: FakeHost) -> None:
     row = joined.run(OLD, max_role="operate", bind="wg0", metrics="9420", ssh_port=22)
 
-    assert joined.commands == ["groupadd --system quarterdeck", compiling(OLD), RELOAD, ENABLE, RESTART]
+    assert joined.commands == ["groupadd --system quarterdeck", RELOAD, ENABLE, RESTART]
     assert joined.steps == ["starting the agent"]
     assert joined.agent.config == {"max_role": "operate", "bind": "wg0", "metrics": "9420"}
     assert (row["id"], row["others"], row["local"]) == (joined.id, 1, "127.0.0.1:7420")
@@ -99,7 +95,7 @@ def test_first_start_that_crashes_is_stopped_and_can_be_repeated(joined: FakeHos
     joined.crashing.clear()
     joined.clear()
     joined.run(OLD)
-    assert joined.commands == [compiling(OLD), ENABLE, RESTART]
+    assert joined.commands == [ENABLE, RESTART]
 
 
 @pytest.mark.parametrize("command", [RELOAD, RESTART, "qd nodes"])
@@ -133,20 +129,15 @@ def test_upgrade_replaces_the_agent_in_place(host: FakeHost, state: str) -> None
 
     row = host.run(NEW, max_role="admin")
 
-    assert host.commands == [compiling(NEW), UPDATE, self_test(NEW)]
+    assert host.commands == [UPDATE, self_test(NEW)]
     assert host.agent.pid == pid
     assert row["build"] == NEW and host.record["row"] == row
     assert_settled_on(host, NEW)
 
 
-def test_version_is_compiled_before_it_becomes_current(host: FakeHost) -> None:
-    interrupt(host, "compile_code", NEW)
-    assert host.current == OLD
-
-
 def test_changed_unit_is_reloaded_before_the_restart(host: FakeHost) -> None:
     host.run(NEW, kind="gateway")
-    assert host.commands == [compiling(NEW), RELOAD, ENABLE, RESTART, self_test(NEW)]
+    assert host.commands == [RELOAD, ENABLE, RESTART, self_test(NEW)]
     assert host.agent.option("--kind") == "gateway"
 
 
@@ -160,13 +151,13 @@ def test_agent_that_would_refuse_the_update_is_restarted(
     host = FakeHost(tmp_path).deploy(max_role=before)
     host.put(NEW)
     assert host.run(NEW, max_role=after)["max_role"] == (after or before)
-    assert host.commands == [compiling(NEW), *commands, self_test(NEW)]
+    assert host.commands == [*commands, self_test(NEW)]
 
 
 def test_agent_without_its_python_is_killed_so_that_its_daemons_stay(host: FakeHost) -> None:
     (host.code / "current/bin/python3").unlink()
     host.run(NEW)
-    assert host.commands == [compiling(NEW), KILL, ENABLE, RESTART, self_test(NEW)]
+    assert host.commands == [KILL, ENABLE, RESTART, self_test(NEW)]
 
 
 @pytest.mark.parametrize("status", [USAGE, NOT_AUTHORISED])
@@ -180,10 +171,10 @@ def test_host_without_a_usable_own_key_is_upgraded_and_rolled_back(host: FakeHos
     host.failing_self_test.clear()
     host.clear()
     host.run(NEW)
-    assert host.commands == [compiling(NEW), UPDATE, KILL, ENABLE, RESTART, self_test(NEW)]
+    assert host.commands == [UPDATE, KILL, ENABLE, RESTART, self_test(NEW)]
 
 
-def test_only_a_stopped_agent_loses_its_compiled_files(host: FakeHost) -> None:
+def test_only_a_stopped_agent_loses_the_bytecode_that_no_checksum_covers(host: FakeHost) -> None:
     compiled = write(host.code / "current/lib/__pycache__/own.pyc")
     host.run(OLD)
     assert compiled.exists()
@@ -191,8 +182,9 @@ def test_only_a_stopped_agent_loses_its_compiled_files(host: FakeHost) -> None:
     host.stop_agent()
     host.clear()
     host.run(OLD)
-    assert host.commands == [compiling(OLD), ENABLE, RESTART, self_test(OLD)]
+    assert host.commands == [ENABLE, RESTART, self_test(OLD)]
     assert not compiled.exists()
+    assert host.order("stand")["damaged"] == ""
 
 
 def test_upgrade_keeps_two_versions_and_their_pythons(tmp_path: Path) -> None:
@@ -236,7 +228,7 @@ def test_repeated_attempt_returns_its_result_without_running_again(host: FakeHos
 def test_refused_update_rolls_back_without_a_restart(host: FakeHost, failure: str, reason: str) -> None:
     host.failures[UPDATE] = failure
     assert failure_of(host, NEW, bind="wg0") == f"{reason}; {ROLLED_BACK}"
-    assert host.commands == [compiling(NEW), UPDATE]
+    assert host.commands == [UPDATE]
     assert host.now_s == 0
     assert_settled_on(host, OLD)
 
@@ -267,7 +259,7 @@ def test_crash_restores_version_unit_and_config(host: FakeHost) -> None:
     reason = failure_of(host, NEW, kind="gateway", bind="wg0")
 
     assert reason == f"the agent was not alive within 30 s: bad start; {ROLLED_BACK}"
-    assert host.commands == [compiling(NEW), RELOAD, ENABLE, RESTART, JOURNAL, RELOAD, *ROLLBACK]
+    assert host.commands == [RELOAD, ENABLE, RESTART, JOURNAL, RELOAD, *ROLLBACK]
     assert 30 <= host.now_s < 35
     assert host.agent.option("--kind") == "compute" and host.agent.config == {"port": 1}
     assert host.config.stat().st_mode & 0o777 == 0o600
@@ -279,7 +271,7 @@ def test_crash_restores_version_unit_and_config(host: FakeHost) -> None:
 def test_unhealthy_version_rolls_back(host: FakeHost, row: dict[str, Any]) -> None:
     host.row_changes[NEW] = row
     assert failure_of(host, NEW) == f"the agent was not alive within 30 s; {ROLLED_BACK}"
-    assert host.commands == [compiling(NEW), UPDATE, JOURNAL, *ROLLBACK]
+    assert host.commands == [UPDATE, JOURNAL, *ROLLBACK]
     assert_settled_on(host, OLD)
 
 
@@ -312,9 +304,9 @@ def test_failed_self_test_rolls_back(host: FakeHost, build: str, retest: list[st
     host.failing_self_test = {NEW}
     host.row_changes[NEW] = {"build": build}
     assert (
-        failure_of(host, NEW) == f"the self-test failed: the agent can't run commands: no pty; {ROLLED_BACK}"
+        failure_of(host, NEW) == f"the self-test failed: the agent can't run programs: no pty; {ROLLED_BACK}"
     )
-    assert host.commands == [compiling(NEW), UPDATE, self_test(NEW), *ROLLBACK, *retest]
+    assert host.commands == [UPDATE, self_test(NEW), *ROLLBACK, *retest]
     assert_settled_on(host, OLD)
 
 
@@ -453,7 +445,7 @@ def test_user_service_never_calls_the_system_manager(tmp_path: Path) -> None:
     host.put(NEW)
     host.crashing = {NEW}
     assert "`journalctl --user -u quarterdeck`" in failure_of(host, NEW)
-    assert host.commands[2:] == [line.replace("ctl ", "ctl --user ") for line in (JOURNAL, *ROLLBACK)]
+    assert host.commands[1:] == [line.replace("ctl ", "ctl --user ") for line in (JOURNAL, *ROLLBACK)]
     assert_settled_on(host, OLD)
 
 
@@ -468,8 +460,8 @@ def test_loop_is_killed_before_its_agent_in_a_restart_and_a_rollback(tmp_path: P
     reason = failure_of(host, NEW, kind="gateway")
 
     assert "ValueError: bad;" in reason and f"`tail {host.code}/agent.log`" in reason
-    assert host.commands[1:4] == ["SIGKILL loop", "SIGTERM agent", "start loop"]
-    assert host.commands[4:] == ["SIGKILL loop", "SIGKILL agent", "start loop"]
+    assert host.commands[:3] == ["SIGKILL loop", "SIGTERM agent", "start loop"]
+    assert host.commands[3:] == ["SIGKILL loop", "SIGKILL agent", "start loop"]
     assert host.agent.version == OLD and host.agent.option("--kind") == "compute"
 
 
@@ -479,14 +471,14 @@ def test_loop_is_killed_before_its_agent_in_a_restart_and_a_rollback(tmp_path: P
 def test_agent_without_a_run_file_is_restarted(host: FakeHost) -> None:
     (host.home / "run/agent.json").unlink()
     host.run(NEW)
-    assert host.commands == [compiling(NEW), ENABLE, RESTART, self_test(NEW)]
+    assert host.commands == [ENABLE, RESTART, self_test(NEW)]
 
 
 def test_refused_update_does_not_restart_a_host_that_never_had_peers(host: FakeHost) -> None:
     host.has_peers = lambda agent: False
     host.failures[UPDATE] = "refused"
     failure_of(host, NEW)
-    assert host.commands == [compiling(NEW), UPDATE]
+    assert host.commands == [UPDATE]
 
 
 @pytest.mark.parametrize("was_running", [True, False])

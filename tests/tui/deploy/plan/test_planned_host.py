@@ -37,19 +37,38 @@ def test_only_the_same_version_is_repaired(changes: Any, verb: str) -> None:
 
 
 @pytest.mark.parametrize(
+    ("before", "text"),
+    [
+        (
+            {"number": "3.11.2", "bundled": False},
+            "moves from the system's Python 3.11.2 to its own Python 3.15.3",
+        ),
+        ({"number": "3.13.9", "bundled": True}, "moves from its own Python 3.13.9 to its own Python 3.15.3"),
+        ({"number": "3.15.1", "bundled": True}, ""),
+        ({}, ""),
+    ],
+)
+def test_plan_names_a_change_of_python(before: dict[str, object], text: str) -> None:
+    plan = replace(running(), python=HostPython("3.15.3", "/p/bin/python3", True))
+    plan.host.installed["record"] = {**plan.host.record, "python": before}
+    assert plan.python_text() == text and text in plan.plan_text()
+
+
+@pytest.mark.parametrize(
     ("changes", "reuses"), [({}, True), ({"libraries": "other"}, False), ({"damaged": "a.py"}, False)]
 )
 def test_libraries_are_uploaded_unless_equal_and_intact(changes: Any, reuses: bool) -> None:
     plan = running(**changes)
     asyncio.run(plan.put())
     call = plan.host.order.await_args
-    assert call.args == ("put", plan.bundle.own_archive if reuses else plan.bundle.archive)
-    assert call.kwargs["has_libraries"] == reuses
+    archives = [plan.bundle.own_archive, plan.bundle.library_archive]
+    assert call.args == ("put", archives[:1] if reuses else archives)
+    assert call.kwargs["shared_libraries"] == ("same" if reuses else "")
     assert call.kwargs["programs"] == {"qd": "tui.cli", "quarterdeck": "tui.cli", "qd-agent": "agent.cli"}
     assert call.kwargs["python"] == {
         "path": "/usr/bin/python3",
-        "version": [3, 11],
-        "number": "3.11.2",
+        "version": [3, 15],
+        "number": "3.15.2",
         "bundled": False,
     }
 
@@ -69,4 +88,4 @@ def test_only_a_system_python_adds_a_warning() -> None:
     plan.host.notes = lambda: ["note"]
     warning, note = plan.notes()
     assert "`qd deploy --python bundled web`" in warning
-    assert replace(plan, python=HostPython("3.13.1", "/p/bin/python3", True)).notes() == [note]
+    assert replace(plan, python=HostPython("3.15.1", "/p/bin/python3", True)).notes() == [note]

@@ -1,4 +1,4 @@
-"""Tests the fallback from the agents' Python version, independently of the Python that runs the tests."""
+"""Tests the choice of a host's Python."""
 
 import asyncio
 from pathlib import Path
@@ -6,47 +6,80 @@ from unittest.mock import Mock
 
 import pytest
 
+from agent.system.home import Home
 from discovery.errors import LocalError
+from tests.tui.deploy.python_mirror import archive_of, python_files
 from tests.tui.deploy.test_deploy import inspected, planned
-from tui.deploy.bundle.python_archive import PythonArchive
-from tui.deploy.bundle.python_builds import Build
+from tui.cli.commands.setup.deploy import _without_python_option
+from tui.deploy.bundle.python_archive import HostPython, PythonArchive
+from tui.deploy.bundle.python_builds import LIST
+from tui.deploy.hosts.inspected_host import InspectedHost
 from tui.deploy.plan import python_choice
 from tui.deploy.ssh.ssh_login import HostError
 
 
+def system_python(number: str) -> dict[str, object]:
+    return {"python": {"path": "/usr/bin/python3", "number": number}}
+
+
+def choose(host: InspectedHost, requested: str | None, home: Path) -> HostPython:
+    planner = python_choice.Planner(requested, None, Home.open(home), print, "qd deploy web --read-only")
+    return asyncio.run(planner.choose(host))
+
+
+@pytest.mark.parametrize(("number", "is_replaced"), [("3.11.2", True), ("3.14.1", True), ("3.15.0", False)])
+def test_agent_stays_on_the_systems_python_only_if_that_is_recent(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: str, is_replaced: bool
+) -> None:
+    monkeypatch.setenv("UV_PYTHON_DOWNLOADS_JSON_URL", str(LIST))
+    monkeypatch.setattr(
+        python_choice, "bundled_python", lambda *_: PythonArchive("3.15.3", "", "", "a", Path())
+    )
+    host = inspected("web", system_python(number), record={"row": {"id": "1"}, "python": {"bundled": False}})
+    assert choose(host, None, tmp_path).bundled is is_replaced
+
+
+@pytest.mark.parametrize("source", ["system", "file"])
+def test_requested_python_that_is_too_old_is_refused_with_the_command_to_use(
+    tmp_path: Path, source: str
+) -> None:
+    file = tmp_path / "python.tar.gz"
+    file.write_bytes(archive_of(python_files("3.14.1")))
+    with pytest.raises(HostError) as caught:
+        choose(
+            inspected("web", system_python("3.14.1")), "system" if source == "system" else str(file), tmp_path
+        )
+    assert str(caught.value).endswith(
+        "has Python 3.14.1, and the agent needs Python 3.15; to bring that, run `qd deploy web --read-only`"
+    )
+
+
+def test_failed_download_does_not_fall_back_to_an_old_python(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("UV_PYTHON_DOWNLOADS_JSON_URL", str(tmp_path / "missing.json"))
+    python = {"number": "3.13.9", "path": "/code/python/3.13.9-a/bin/python3", "bundled": True}
+    facts = system_python("3.11.2") | {"pythons": {"system": ["3.13.9-a"], "user": ["3.13.9-a"]}}
+    host = inspected("web", facts, record={"python": python})
+    assert host.installed_bundled_python()
+    with pytest.raises(LocalError, match=r"missing\.json"):
+        choose(host, None, tmp_path)
+
+
 @pytest.mark.parametrize(
-    ("local", "missing", "number", "reason"),
+    ("line", "variable", "command"),
     [
-        (12, "", "3.13.1", ""),
-        (13, "wheel", "3.13.1", ""),
-        (12, "wheel", "3.12.1", "no wheel"),
-        (12, "3.13.1", "3.12.1", "no download"),
-        (12, "build", "3.12.1", "not in the list of builds"),
+        ("deploy web --python system --read-only", "", "qd deploy web --read-only"),
+        ("deploy --python=old.tar.gz web", "", "qd deploy web"),
+        ("deploy web", "system", "env -u QD_DEPLOY_PYTHON qd deploy web"),
     ],
 )
-def test_local_version_is_the_fallback(
-    monkeypatch: pytest.MonkeyPatch, local: int, missing: str, number: str, reason: str
+def test_suggested_command_keeps_all_other_options(
+    monkeypatch: pytest.MonkeyPatch, line: str, variable: str, command: str
 ) -> None:
-    def fetch(build: Build, *_: object) -> PythonArchive:
-        if build.number == missing:
-            raise LocalError("no download")
-        return PythonArchive(build.number, build.arch, build.libc, "a", Path())
-
-    minors = (12, 14) if missing == "build" else (12, 13, 14)
-    builds = [Build((3, minor, 1), "x86_64", "glibc", "", None, {}) for minor in minors]
-    packages = Mock(side_effect=LocalError("no wheel") if missing == "wheel" else None)
-    monkeypatch.setattr(python_choice, "sys", Mock(version_info=(3, local)))
-    monkeypatch.setattr(python_choice, "list_builds", lambda: builds)
-    monkeypatch.setattr(python_choice, "bundled_python", fetch)
-    monkeypatch.setattr(python_choice, "packages_for", packages)
-    messages: list[str] = []
-    home = Mock()
-    host = inspected("web", {})
-    planner = python_choice.Planner(None, Path("wheels"), home, messages.append)
-    assert asyncio.run(planner.choose(host)).number == number
-    assert [message.rpartition(": ")[2] for message in messages] == ([reason] if reason else [])
-    if not missing:
-        packages.assert_called_once_with(host.platform((3, 13)), home, Path("wheels"))
+    monkeypatch.setattr("sys.argv", ["/usr/bin/qd", *line.split()])
+    monkeypatch.setenv("QD_DEPLOY_PYTHON", variable)
+    assert _without_python_option() == command
 
 
 def test_named_python_may_be_in_the_home_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

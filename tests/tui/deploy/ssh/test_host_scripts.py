@@ -89,7 +89,7 @@ def host(tmp_path: Path) -> ProbedHost:
 
 def unpack(code: Path, archive: bytes) -> subprocess.CompletedProcess[bytes]:
     # A real sync would wait for every disk of this machine.
-    script = "sync() { :; }; umask 077\n" + unpack_script(str(code), "3.13.2-a", True)
+    script = "sync() { :; }; umask 077\n" + unpack_script(str(code), "3.15.2-a", True)
     return subprocess.run(["sh", "-c", script], input=archive, capture_output=True)
 
 
@@ -292,17 +292,25 @@ def test_default_python_is_preferred_unless_too_old(host: ProbedHost) -> None:
     assert Path(host.facts()["python"]["path"]).samefile(sys.executable)
 
 
+def test_python_that_can_run_an_agent_is_preferred_to_the_default(host: ProbedHost) -> None:
+    host.program("python3", "echo 3 11 2 /default")
+    host.program("python3.13", "echo 3 13 1 /newer")
+    assert host.facts()["python"]["path"] == "/default"
+    host.program("python3.15", "echo 3 15 1 /recent")
+    assert host.facts()["python"]["path"] == "/recent"
+
+
 @pytest.mark.parametrize(("key", "folder"), [("system", "opt/quarterdeck"), ("user", f"home/{USER_CODE}")])
 @pytest.mark.slow_variants
 def test_unpacked_python_counts_until_a_file_changes(host: ProbedHost, key: str, folder: str) -> None:
     code = host.root / folder
     assert unpack(code, archive_of(PYTHON)).returncode == 0
-    assert (code / "python/3.13.2-a/bin").stat().st_mode & 0o777 == 0o755
-    host.write(f"{folder}/python/3.13.2-a/cached.pyc")
+    assert (code / "python/3.15.2-a/bin").stat().st_mode & 0o777 == 0o755
+    host.write(f"{folder}/python/3.15.2-a/cached.pyc")
     facts = host.facts()
-    assert facts["pythons"] == {"system": [], "user": [], key: ["3.13.2-a"]}
+    assert facts["pythons"] == {"system": [], "user": [], key: ["3.15.2-a"]}
     assert facts["brought"]["path"] == "/brought" and facts["python"] is None
-    host.write(f"{folder}/python/3.13.2-a/data", "b")
+    host.write(f"{folder}/python/3.15.2-a/data", "b")
     facts = host.facts()
     assert facts["pythons"][key] == [] and facts["brought"] is None
 

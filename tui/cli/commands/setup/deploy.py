@@ -1,6 +1,9 @@
 """`qd deploy`: adds hosts to a mesh, or upgrades them, over the operator's own ssh."""
 
 import logging
+import os
+import shlex
+import sys
 import time
 from collections.abc import Sequence
 from contextlib import AsyncExitStack, nullcontext
@@ -43,6 +46,8 @@ lazy from tui.deploy.secrets_forecast import forecast_secrets
 lazy from tui.ops.one_version import require_upgraded
 
 logger = logging.getLogger(__name__)
+
+PYTHON_VARIABLE = "QD_DEPLOY_PYTHON"
 
 
 @click.command(cls=QdCommand)
@@ -102,11 +107,11 @@ logger = logging.getLogger(__name__)
 )
 @click.option(
     "--python",
-    envvar="QD_DEPLOY_PYTHON",
+    envvar=PYTHON_VARIABLE,
     metavar="bundled|system|PATH",
     help="The agents' Python. `bundled` is a private copy that host upgrades don't affect. `system` is the host's"
-    " Python. PATH is a folder or .tar.gz with python/bin/python3. Default: bundled for new hosts, and for hosts "
-    "without a suitable Python. The variable QD_DEPLOY_PYTHON changes the default.",
+    " Python. PATH is a folder or .tar.gz with python/bin/python3. Both must be 3.15 or newer. Default: bundled, "
+    "unless the agent already runs on such a system Python. The variable QD_DEPLOY_PYTHON changes the default.",
 )
 @scoped(
     *("ssh_option", "sudo_password_file", "user_service", "wheels", "dry_run", "yes"),
@@ -134,8 +139,8 @@ def deploy(
     A host needs sshd and systemd, but no Python and no internet access. Port 7420, TCP and UDP, has to be open between
     the hosts.
 
-    Existing hosts are upgraded one at a time. Each agent then runs a self-test, in which it starts a harmless
-    program. If the new version fails the self-test or doesn't start within 30 s, the host rolls back to the old
+    Existing hosts are upgraded one at a time. Each agent then runs a self-test, in which it starts two harmless
+    programs. If the new version fails the self-test or doesn't start within 30 s, the host rolls back to the old
     version.
 
     \b
@@ -208,7 +213,7 @@ async def _deploy(scope: Scope, hosts: Sequence[str], settings: dict[str, Any], 
         configured = await choose_settings(eligible, membership, settings)
         if configured:
             print_notice("packing the software")
-        planner = Planner(python, scope.options["wheels"], scope.home, print_notice)
+        planner = Planner(python, scope.options["wheels"], scope.home, print_notice, _without_python_option())
         plans = await gather_successful(each.host.task.guarded(planner.plan(each)) for each in configured)
         plans = await admissions.plan(await plan_modes(plans, membership), settings["secrets"])
         plans = await forecast_secrets(plans, admissions, is_requested=settings["secrets"] is False)
@@ -264,6 +269,20 @@ async def _deploy(scope: Scope, hosts: Sequence[str], settings: dict[str, Any], 
     return status
 
 
+def _without_python_option() -> str:
+    """Returns the running command without its option --python, and without the variable that sets it."""
+    words = ["qd"]
+    arguments = iter(sys.argv[1:])
+    for argument in arguments:
+        if argument == "--python":
+            next(arguments, None)
+        elif not argument.startswith("--python="):
+            words.append(argument)
+    if os.environ.get(PYTHON_VARIABLE):
+        words = ["env", "-u", PYTHON_VARIABLE, *words]
+    return shlex.join(words)
+
+
 def _review_plans(plans: Sequence[PlannedHost], *, is_interactive: bool) -> None:
     """Prints the plans and asks for confirmation. If the command isn't interactive, prints only the unusual plans."""
     with dialogue() if is_interactive else nullcontext():
@@ -273,7 +292,7 @@ def _review_plans(plans: Sequence[PlannedHost], *, is_interactive: bool) -> None
             changes_access = plan.problem or plan.changes_secrets or (host.is_new and not plan.secrets)
             # A first install is unusual on a host that can't use sudo, runs other agents, or replaces a node.
             is_unusual = host.is_new and (host.sudo_obstacle or host.other_nodes() or plan.former)
-            if is_interactive or is_conversion or changes_access or is_unusual:
+            if is_interactive or is_conversion or changes_access or is_unusual or plan.python_text():
                 host.task.report(plan.plan_text())
     if is_interactive and not ask_yes("continue?"):
         raise Fail(FAILED, "deploy: not confirmed; nothing was changed")

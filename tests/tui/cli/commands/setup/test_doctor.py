@@ -32,7 +32,7 @@ def test_multicast_is_tried_only_where_mdns_is_on(
 
 ROW = {"name": "web-1", "host": "web-1", "kind": "compute", "build": "aaa", "state": "alive"}
 PASSED = {"ok": True, "reason": None, "at_ms": 0, "build": "aaa"}
-WELL = {"python": {"version": "3.13.1", "path": "/p", "bundled": True}, "self_test": PASSED}
+WELL = {"python": {"version": "3.15.1", "path": "/p", "bundled": True}, "self_test": PASSED}
 
 
 @pytest.mark.parametrize(
