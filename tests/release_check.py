@@ -1,23 +1,29 @@
-"""`make release-check`: runs the tests that are too long for CI, in parts. A later call skips the parts that have passed on
-the same commit. Exits with 1 if a part fails.
+"""`make release-check`: runs the parts of the release check, and records the commit on which each has last passed.
 
-python -m tests.release_check [list | PART or PREFIX …]
+Without arguments, it runs the parts of the gate that haven't passed on this commit. `rotation` runs the other parts,
+first those that passed longest ago. Exits with 1 if a part fails.
+
+python -m tests.release_check [list | rotation | PART or PREFIX …]
 """
 
+import json
 import os
 import shlex
 import subprocess
 import sys
 import time
 from collections.abc import Iterable, Sequence
+from datetime import UTC, datetime
 from pathlib import Path
 
 from tests.drills import machine_table, table
 
 ROOT = Path(__file__).resolve().parents[1]
-PASSED = ROOT / "build" / "release-check"
+RECORD = "tests/release_check.json"
+"""The commit on which each part has last passed, and the time of that run."""
 JOURNEY = "tests/hosts/test_journey.py"
 """The host test that CI runs."""
+UPGRADE = "tests/hosts/test_upgrade.py"
 ARM = "tests/hosts/test_arm.py"
 PYTEST = [sys.executable, "-m", "pytest", "--dist", "loadfile"]
 SOAK = [*PYTEST, "--hypothesis-profile=soak", "--timeout=3600"]
@@ -26,6 +32,14 @@ LONGEST_DRILL = "zfs-loses-data"
 
 Parts = dict[str, list[str]]
 """Command lines by the name of their part."""
+
+GATE: Parts = {
+    "ci": [".ci/run"],
+    "test-all": ["make", "test-all"],
+    "packages": [".ci/distcheck"],
+    "upgrade": [*PYTEST, UPGRADE],
+}
+"""The parts that must pass on the commit of a release."""
 
 
 def files_matching(pattern: str) -> list[str]:
@@ -38,7 +52,7 @@ def split(name: str, command: list[str], arguments: Sequence[str], count: int) -
 
 
 def host_parts() -> Parts:
-    files = [file for file in files_matching("tests/hosts/test_*.py") if file not in (JOURNEY, ARM)]
+    files = [file for file in files_matching("tests/hosts/test_*.py") if file not in (JOURNEY, UPGRADE, ARM)]
     # Each file boots up to four hosts. More files at a time would only wait for the processors.
     return {**split("hosts", [*PYTEST, "-n", "3"], files, 4), "arm": [*PYTEST, ARM]}
 
@@ -75,10 +89,8 @@ def soak_parts() -> Parts:
 def all_parts() -> Parts:
     alone = [*PYTEST, "-n", "4", "-p", "tests.alone", "-m", "not soak"]
     return {
-        "python-3.11": [".ci/python", "3.11"],
-        "python-3.14": [".ci/python", "3.14"],
+        **GATE,
         "newest": [".ci/newest"],
-        "packages": [".ci/distcheck"],
         "alone-agents": [*alone, "tests/fleet"],
         "alone-others": [*alone, "--ignore=tests/fleet"],
         **host_parts(),
@@ -99,21 +111,35 @@ def select(parts: Parts, names: Iterable[str]) -> Parts:
 
 
 def clean_commit() -> str | None:
-    """Returns the id of HEAD, or None if the checkout has changes, so that a result says nothing about that commit."""
+    """Returns the last commit that changed more than the record. None if the checkout has other changes, so that a result
+    says nothing about that commit."""
 
     def git(*words: str) -> str:
-        return subprocess.run(["git", *words], cwd=ROOT, capture_output=True, text=True).stdout.strip()
+        argv = ["git", *words, "--", ".", f":!{RECORD}"]
+        return subprocess.run(argv, cwd=ROOT, capture_output=True, text=True).stdout.strip()
 
-    return None if git("status", "--porcelain") else git("rev-parse", "HEAD") or None
+    return None if git("status", "--porcelain") else git("log", "-1", "--format=%H") or None
 
 
-def passed_parts(commit: str | None) -> list[str]:
-    record = PASSED / str(commit)
-    return record.read_text().split() if record.exists() else []
+def last_passes() -> dict[str, dict[str, str]]:
+    return json.loads((ROOT / RECORD).read_text())
+
+
+def passed_on(commit: str | None) -> set[str]:
+    return {name for name, last in last_passes().items() if last["commit"] == commit}
+
+
+def record_result(name: str, commit: str, has_passed: bool) -> None:
+    passes = last_passes()
+    if has_passed:
+        passes[name] = {"commit": commit, "at": datetime.now(UTC).isoformat(timespec="seconds")}
+    elif name in passed_on(commit):
+        del passes[name]
+    (ROOT / RECORD).write_text(json.dumps(passes, indent=1, sort_keys=True) + "\n")
 
 
 def run_part(name: str, command: list[str]) -> bool:
-    """Runs one part, and records that it has passed. Returns False if it fails."""
+    """Runs one part, and records the result. Returns False if it fails."""
     print(f"--- {name}: {shlex.join(command)}", flush=True)
     commit = clean_commit()
     began_s = time.monotonic()
@@ -125,24 +151,42 @@ def run_part(name: str, command: list[str]) -> bool:
     if commit is None or commit != clean_commit():
         print("The checkout has changes, so this result isn't recorded.")
     else:
-        others = [part for part in passed_parts(commit) if part != name]
-        PASSED.mkdir(parents=True, exist_ok=True)
-        (PASSED / commit).write_text("\n".join([*others, name] if has_passed else others))
+        record_result(name, commit, has_passed)
     return has_passed
 
 
+def rotation(parts: Parts) -> list[str]:
+    """Returns the names of the parts outside the gate: first those that have never passed, then the oldest passes."""
+    passes = last_passes()
+    return sorted(
+        (name for name in parts if name not in GATE), key=lambda name: passes.get(name, {}).get("at", "")
+    )
+
+
+def print_list(parts: Parts) -> None:
+    passes = last_passes()
+    for title, names in (("gate", GATE), ("rotation", rotation(parts))):
+        print(f"{title}:")
+        for name in names:
+            last = passes.get(name)
+            print(
+                f"  {name:32}{f'passed on {last["commit"]:.9} at {last["at"]}' if last else 'no pass recorded'}"
+            )
+
+
 def main(parts: Parts, names: Sequence[str]) -> int:
-    passed = passed_parts(clean_commit())
     if list(names) == ["list"]:
-        for name in parts:
-            print(f"{name:32}{'passed' if name in passed else 'to do'}")
+        print_list(parts)
         return 0
 
-    pending = {name: command for name, command in parts.items() if name not in passed}
-    chosen = select(parts, names) if names else pending
+    if list(names) in ([], ["rotation"]):
+        passed = passed_on(clean_commit())
+        chosen = {name: parts[name] for name in (rotation(parts) if names else GATE) if name not in passed}
+    else:
+        chosen = select(parts, names)
     failed = [name for name, command in chosen.items() if not run_part(name, command)]
-    done = set(passed_parts(clean_commit())) & parts.keys()
-    print(f"{len(done)} of {len(parts)} parts have passed on this commit")
+    done = passed_on(clean_commit()) & GATE.keys()
+    print(f"{len(done)} of the gate's {len(GATE)} parts have passed on this commit")
     if failed:
         print(f"failed: {', '.join(failed)}")
     return 1 if failed else 0
