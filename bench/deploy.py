@@ -47,7 +47,9 @@ def measure(hangar: Hangar) -> Iterator[Figure]:
     peer = Figure(f"first deploy with {LATEST_RELEASE}", "s", [each.whole_s for each in released])
     yield peer
     yield Figure("first deploy", "s", [each.whole_s for each in first], BAR_OF_RELEASE * peer.median)
-    yield Figure("its first line of output", "ms", [1000 * each.first_line_s for each in first], BAR_FIRST_LINE_MS)
+    yield Figure(
+        "its first line of output", "ms", [1000 * each.first_line_s for each in first], BAR_FIRST_LINE_MS
+    )
     yield Figure("upgrade of one module", "s", [each.whole_s for each in upgrades])
 
 

@@ -91,12 +91,14 @@ def toys(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Toys]:
     for name, text in NEW_FILES.items():
         (code / name).write_text(text)
     for name, (before, line) in NEW_LINES.items():
-        text, future = (code / name).read_text(), "from __future__ import annotations\n"
+        text = (code / name).read_text()
         assert text.count(before) == 1, name
         imports = "".join(
             f"from {module} import {what}\n" for what, module in IMPORTS.items() if what in line
         )
-        (code / name).write_text(text.replace(before, line + before).replace(future, future + imports))
+        (code / name).write_text(
+            text.replace(before, line + before).replace("\nfrom ", f"\n{imports}from ", 1)
+        )
     with Fleet(tmp_path_factory.mktemp("toys") / "home") as fleet:
         fleet.init()
         agents = [released_agent(fleet, name, code) for name in ("a", "b")]

@@ -67,7 +67,7 @@ def is_compiled(path: str) -> bool:
     return path.endswith(".py") and path.partition("/")[0] in PACKAGES
 
 
-def compile_modules(sources: Sequence[File], mtime_s: int) -> list[File]:
+def compile_modules(sources: list[File], mtime_s: int) -> list[File]:
     """Returns the bytecode files of modules, which are valid while the sources have the modification time `mtime_s`.
 
     The names have no `.opt-2` suffix, so that the agent, its helper processes and `qd` all use them without a flag.

@@ -7,7 +7,7 @@ retried.
 
 import asyncio
 import logging
-from dataclasses import replace
+from copy import replace
 
 from discovery.errors import QuarterdeckError
 from tui.ops.apply_spec import ApplyResult, CurrentSpec, SpecTarget, send_spec

@@ -35,7 +35,7 @@ async def confirm(here: Console) -> FleetSpec:
         }
     )
     entries = here.app.ctx.sent_ops.entries
-    with patch("tui.ops.spec_coordinator.send_in_order", send):
+    with patch("tui.console.spec.spec_editor.send_in_order", send):
         await here.press("enter")
         await here.until(lambda: send.called and entries[-1].succeeded, "the spec is applied")
     target, _, text, *_ = send.call_args.args

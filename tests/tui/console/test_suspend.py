@@ -244,7 +244,7 @@ async def test_shells_open_once_per_host_unless_the_user_is_typing(statuses, dia
     overlays = Overlays(ctx)
     overlays.current = dialog
     suspend = Suspend(ctx, SimpleNamespace(suspend=nullcontext), overlays)
-    with patch("tui.client.shells.foreground.run_in_terminal", side_effect=statuses) as run:
+    with patch("tui.console.suspend.run_in_terminal", side_effect=statuses) as run:
         for _ in range(2):  # a key that is pressed twice
             suspend.shell([ctx.host("nas"), ctx.host("db-1")])
         await asyncio.sleep(1)

@@ -1,7 +1,7 @@
 """Tests of the spec in the console: it is shown, edited and forecast, and sent only after a confirmation."""
 
 import asyncio
-from dataclasses import replace
+from copy import replace
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -291,7 +291,7 @@ async def test_change_is_refused_while_a_host_runs_another_version(editing):
 async def test_only_an_old_draft_warns_about_reverted_changes(editing, is_old):
     if is_old:
         editing.draft.write_text(NEW)
-    with patch("tui.ops.stale_spec.revert_warnings", return_value=[RevertWarning("reverts")]):
+    with patch("tui.console.spec.spec_editor.revert_warnings", return_value=[RevertWarning("reverts")]):
         await editing.edit()
     assert ("reverts" in str(editing.ctx.messages[-1].dialog.intro_lines(80))) == is_old
 

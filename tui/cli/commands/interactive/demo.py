@@ -7,7 +7,7 @@ import os
 import signal
 import sys
 from collections.abc import AsyncIterator, Awaitable, Sequence
-from dataclasses import replace
+from copy import replace
 from typing import Any
 
 import click
