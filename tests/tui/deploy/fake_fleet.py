@@ -269,11 +269,12 @@ class FakeFleet:
         self._replace_connections(patch)
 
     def _replace_connections(self, patch: pytest.MonkeyPatch) -> None:
-        (self.folder / "libraries.tgz").write_bytes(library_archive())
-        (self.folder / "own.tgz").write_bytes(own_archive())
-        python = PythonArchive("3.15.1", "x86_64", "glibc", "cccc", self.folder / "libraries.tgz")
+        (self.folder / "libraries.zst").write_bytes(library_archive())
+        (self.folder / "own.zst").write_bytes(own_archive())
+        python = PythonArchive("3.15.1", "x86_64", "glibc", "cccc", self.folder / "libraries.zst")
         patch.setattr(python_choice, "python_from", lambda path, home: python)
         patch.setattr(python_choice, "bundle_for", self._bundle)
+        patch.setattr(Bundle, "on_python", lambda bundle, name: bundle)
         patch.setattr(ssh_login, "login", self._login)
         patch.setattr(membership, "attach_any", self._attach)
         patch.setattr(membership, "attach_nearby", do_nothing)
@@ -292,7 +293,7 @@ class FakeFleet:
 
     def _bundle(self, *_: object) -> Bundle:
         number = self.version.partition("-")[0]
-        return Bundle(number, self.version, self.folder / "libraries.tgz", "libs", self.folder / "own.tgz")
+        return Bundle(number, self.version, self.folder / "libraries.zst", "libs", self.folder / "own.zst")
 
     @contextlib.asynccontextmanager
     async def _login(self, to: str, *_: object) -> AsyncIterator[FakeSsh]:

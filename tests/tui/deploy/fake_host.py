@@ -14,7 +14,7 @@ import shutil
 import signal
 import subprocess
 import sys
-import tarfile
+import tempfile
 import tomllib
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -32,6 +32,7 @@ from agent.system.install.systemd_unit import UnitPaths, unit_text
 from discovery.errors import QuarterdeckError
 from discovery.identity import Identity, id_text
 from tui.deploy import join_host, key_check
+from tui.deploy.bundle.archives import write_packages
 from tui.deploy.installer import (
     agent_service,
     host_command,
@@ -83,23 +84,20 @@ def archive(with_libraries: bool = True) -> bytes:
 
 @cache
 def own_archive() -> bytes:
-    return _packed({"own.py": "own", "tui/__pycache__/own.pyc": "bytecode"})
+    return packed({"own.py": "own", "tui/__pycache__/own.pyc": "bytecode"})
 
 
 @cache
 def library_archive() -> bytes:
     listing = json.dumps({"digest": "libs", "files": ["dep/lib.py"]})
-    return _packed({"dep/lib.py": "library", "libraries.json": listing})
+    return packed({"dep/lib.py": "library", "libraries.json": listing})
 
 
-def _packed(files: dict[str, str]) -> bytes:
-    buffer = io.BytesIO()
-    with tarfile.open(fileobj=buffer, mode="w:gz") as tar:
-        for name, text in files.items():
-            member = tarfile.TarInfo(name)
-            member.size = len(text)
-            tar.addfile(member, io.BytesIO(text.encode()))
-    return buffer.getvalue()
+def packed(files: dict[str, str]) -> bytes:
+    with tempfile.TemporaryDirectory() as folder:
+        path = Path(folder, "packages.zst")
+        write_packages(path, ((name, text.encode()) for name, text in files.items()), keep=1)
+        return path.read_bytes()
 
 
 def write(path: Path, text: str = "") -> Path:

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from tui.deploy.bundle.python_archive import RARELY_USED
-from tui.deploy.bundle.tar_file import STAMP
 from tui.deploy.compile_code import AGENT_MODULES, compile_modules
+from tui.deploy.installer.host_facts import STAMP
 
 SOURCE = b"""
 import dataclasses, functools

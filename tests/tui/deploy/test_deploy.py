@@ -28,8 +28,7 @@ from agent.system.install.systemd_unit import UnitPaths, unit_text
 from discovery.errors import LocalError
 from tests.hosts.local_host import LocalHost
 from tests.needs import OLD_PYTHON, needs, small_disk
-from tests.tui.deploy.fake_host import archive
-from tests.tui.deploy.python_mirror import archive_of
+from tests.tui.deploy.fake_host import archive, packed
 from tui.cli.commands.setup.undeploy import _report_not_installed
 from tui.deploy.bundle import packages
 from tui.deploy.bundle.packages import bundle_for, collect_packages, this_machine
@@ -235,8 +234,8 @@ def test_package_is_installed_completely_or_not_at_all(tmp_path: Path) -> None:
 
 @needs(OLD_PYTHON)
 def test_installer_runs_on_the_oldest_python_of_an_installed_agent(tmp_path: Path) -> None:
+    assert LocalHost(tmp_path).order("put", archive(), version="1-a", programs={}) == {"done": None}
     here = LocalHost(tmp_path, OLD_PYTHON)
-    assert here.order("put", archive(), version="1-a", programs={}) == {"done": None}
     assert here.order("stand")["done"]["there"]
     assert here.order("remove") == {"done": {"there": True}}
 
@@ -250,7 +249,7 @@ def test_upgrade_without_room_leaves_neither_its_part_nor_its_python(tmp_path: P
         (here.code / "python/old/bin/python3").touch()
         (here.code / "current").symlink_to("versions/1-a")
         (here.code / host_facts.RECORD).write_text(json.dumps({**RECORD, "row": {"id": "1"}}))
-        data = archive_of({"large": bytes(2 << 20)})
+        data = packed({"large": "x" * (2 << 20)})
         assert "free up space" in here.order("put", data, version="2-b", programs={})["failed"]
         assert sorted(path.name for path in here.code.glob("[pv]*/*")) == ["1-a", "old"]
 

@@ -291,7 +291,7 @@ def test_upgrade_takes_the_answering_host_last_and_copies_no_libraries(fleet: Fa
     uploads = [
         (order["payload"], order["shared_libraries"]) for order in fleet.orders if order["do"] == "put"
     ]
-    assert uploads == [([fleet.folder / "own.tgz"], "libs")] * 3
+    assert uploads == [([fleet.folder / "own.zst"], "libs")] * 3
     assert fleet.running_versions() == [NEW] * 3
 
 

@@ -18,7 +18,7 @@ import sys
 import zipfile
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from email.parser import HeaderParser
 from functools import partial
 from pathlib import Path
@@ -31,8 +31,8 @@ from agent.system.home import Home
 from agent.system.install.build_id import DISTRIBUTION, PACKAGES
 from discovery.errors import LocalError
 from discovery.versions import is_too_old_release
+from tui.deploy.bundle.archives import write_packages
 from tui.deploy.bundle.platform import Platform
-from tui.deploy.bundle.tar_file import STAMP, write_archive
 from tui.deploy.compile_code import (
     File,
     can_compile_for,
@@ -41,7 +41,7 @@ from tui.deploy.compile_code import (
     is_compiled,
     is_own_compiler,
 )
-from tui.deploy.installer.host_facts import LIBRARIES, Libraries
+from tui.deploy.installer.host_facts import LIBRARIES, STAMP, Libraries
 
 logger = logging.getLogger(__name__)
 
@@ -90,6 +90,10 @@ class Bundle:
     """Hash of the third-party libraries, which shows whether a host already has them."""
     own_archive: Path
 
+    def on_python(self, name: str) -> Bundle:
+        """Returns the bundle with a version that also depends on the name of an uploaded Python."""
+        return replace(self, version=_version(self.number, self.version, name))
+
 
 def this_machine() -> Platform:
     name, version = platform.libc_ver()
@@ -98,11 +102,8 @@ def this_machine() -> Platform:
     return Platform(sys.version_info[:2], platform.machine(), (name or "musl", major, minor))
 
 
-def bundle_for(machine: Platform, home: Home, wheels: Path | None, python: str = "") -> Bundle:
-    """Builds the archives for a platform, or reuses cached ones. Raises LocalError if a package is unavailable.
-
-    `python` names the uploaded interpreter. It is part of the version hash, so a new Python gives a new version.
-    """
+def bundle_for(machine: Platform, home: Home, wheels: Path | None) -> Bundle:
+    """Builds the archives for a platform, or reuses cached ones. Raises LocalError if a package is unavailable."""
     store = home.state / STORE
     found = collect_packages(machine, store / machine.slug, wheels)
     number = found[DISTRIBUTION].version
@@ -115,14 +116,18 @@ def bundle_for(machine: Platform, home: Home, wheels: Path | None, python: str =
     compiler = compiler_id() if compiles else b""
     own_digest = _digest(compiler, own)
     libraries = _digest(compiler, others)
-    own_archive = store / f"{number}-{own_digest[:16]}.tar.gz"
-    library_archive = store / f"libraries-{libraries[:16]}.tar.gz"
+    own_archive = store / f"{number}-{own_digest[:16]}.zst"
+    library_archive = store / f"libraries-{libraries[:16]}.zst"
     with ThreadPoolExecutor() as pool:
         packing = pool.submit(_pack, own_archive, own, compiles)
         _pack(library_archive, others, compiles, libraries)
         packing.result()
-    version_digest = hashlib.sha256(f"{machine.slug} {python} {own_digest} {libraries}".encode()).hexdigest()
-    return Bundle(number, f"{number}-{version_digest[:8]}", library_archive, libraries, own_archive)
+    version = _version(number, machine.slug, own_digest, libraries)
+    return Bundle(number, version, library_archive, libraries, own_archive)
+
+
+def _version(number: str, *contents: str) -> str:
+    return f"{number}-{hashlib.sha256(' '.join(contents).encode()).hexdigest()[:8]}"
 
 
 def _digest(start: bytes, contents: Iterable[File]) -> str:
@@ -143,7 +148,7 @@ def _pack(archive: Path, files: list[File], compiles: bool, libraries: str = "")
     if libraries:
         listing: Libraries = {"digest": libraries, "files": [name for name, _ in files]}
         files = [*files, (LIBRARIES, json.dumps(listing).encode())]
-    write_archive(archive, ((name, 0o644, data) for name, data in files), keep=ARCHIVES_KEPT)
+    write_packages(archive, files, keep=ARCHIVES_KEPT)
 
 
 def collect_packages(machine: Platform, cache: Path, wheels: Path | None) -> dict[str, Package]:

@@ -1,6 +1,6 @@
 """The Python that is sent to a host: from uv's builds, or from a folder or an archive that the operator names.
 
-Tests, headers, pip and Tk are left out, because no agent and no daemon needs them. That halves the size.
+Tests, headers, debug symbols, pip and Tk are left out, because no agent and no daemon needs them.
 """
 
 import hashlib
@@ -15,10 +15,11 @@ from pathlib import Path, PurePosixPath
 from agent.system.home import Home
 from agent.system.install.interpreter import BUNDLED_MARKER
 from discovery.errors import LocalError
+from tui.deploy.bundle import elf
+from tui.deploy.bundle.archives import Entry, write_tar
 from tui.deploy.bundle.python_builds import AGENT_PYTHON, Build, download, uv_setting
-from tui.deploy.bundle.tar_file import STAMP, Entry, write_archive
 from tui.deploy.compile_code import can_compile_for, compile_modules, compiler_id
-from tui.deploy.installer.host_facts import PythonRecord
+from tui.deploy.installer.host_facts import STAMP, PythonRecord
 
 logger = logging.getLogger(__name__)
 
@@ -35,10 +36,6 @@ RARELY_USED = re.compile(
     r"|(_pydatetime|_pydecimal|_pyio|bdb|doctest|ftplib|imaplib|mailbox|optparse|pdb|pickletools|pydoc|turtle)\.py"
 )
 """Modules of the standard library that are sent without bytecode. Python compiles them if they are ever imported."""
-SHARED_LIBRARY = re.compile(rb"lib[\w.+-]*\.so[\w.]*(?=\0)")
-ELF_MAGIC = b"\x7fELF"
-MACHINES = {62: "x86_64", 183: "aarch64"}
-"""Architecture names by the `e_machine` number in an ELF header."""
 KEPT = 6
 """Number of Python archives to keep in the cache on the operator's machine."""
 
@@ -139,21 +136,24 @@ def _pack(source: Path, store: Path, digest: str) -> PythonArchive:
     stdlib = _find_stdlib(files, interpreter)
     if binary is None or stdlib is None:
         raise LocalError(f"{source}: has no python/bin/python3 with its library; {LAYOUT}")
-    arch = MACHINES.get(int.from_bytes(binary[18:20], "little"))
-    if arch is None or not binary.startswith(ELF_MAGIC):
-        raise LocalError(f"{source}: its Python is not for Linux on {' or '.join(MACHINES.values())}")
+    arch = elf.architecture(binary)
+    if arch is None:
+        raise LocalError(f"{source}: its Python is not for Linux on {' or '.join(elf.MACHINES.values())}")
     number = _python_version(files, stdlib)
     version = minor_version(number)
     if version < AGENT_PYTHON:
         raise PythonTooOld(f"{source}: has Python {number}")
     libc = "musl" if b"/ld-musl-" in binary else "glibc"
     path = store / f"{number}-{arch}-{libc}-{digest}.tar.gz"
-    sent = {name: files[name] for name in sorted(_needed(files, stdlib))}
+    sent = {}
+    for name in sorted(_needed(files, stdlib)):
+        mode, content = files[name]
+        sent[name] = (mode, elf.without_debug_symbols(content) if isinstance(content, bytes) else content)
     if can_compile_for(version):
         sent |= _bytecode(sent, stdlib)
     # The marker comes last, so its presence on the host shows that the upload was complete.
     sent[BUNDLED_MARKER] = (0o644, b"")
-    write_archive(path, ((f"{TOP}/{name}", *file) for name, file in sent.items()), keep=KEPT)
+    write_tar(path, ((f"{TOP}/{name}", *file) for name, file in sent.items()), keep=KEPT)
     return PythonArchive(number, arch, libc, digest, path)
 
 
@@ -217,11 +217,8 @@ def _needed(files: Files, library: str) -> list[str]:
 
 def _referenced_libraries(content: bytes | str, libraries: set[str]) -> set[str]:
     """Returns the shared `libraries` whose file name occurs in an ELF binary (bytes) or a symlink target (str)."""
-    if isinstance(content, str):
-        content = f"{content}\0".encode()
-    elif not content.startswith(ELF_MAGIC):
-        return set()
-    return libraries & {f"lib/{name.decode()}" for name in SHARED_LIBRARY.findall(content)}
+    names = {PurePosixPath(content).name} if isinstance(content, str) else elf.library_names(content)
+    return libraries & {f"lib/{name}" for name in names}
 
 
 def _files_of_folder(source: Path) -> Iterator[Entry]:

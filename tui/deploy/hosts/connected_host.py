@@ -67,9 +67,13 @@ class ConnectedHost:
     def _sudo(self) -> bool:
         return not self.facts["root"] and not self.place.user
 
-    async def order(self, do: str, payload: Payload = b"", **more: Any) -> Any:
-        """Calls the installer method named `do` (see `on_host.Orders`) on the host, and returns its result."""
-        if self.runner is None:
+    async def order(self, do: str, payload: Payload = b"", *, runner: str | None = None, **more: Any) -> Any:
+        """Calls the installer method named `do` (see `on_host.Orders`) on the host, and returns its result.
+
+        `runner` replaces the Python that runs the installer.
+        """
+        runner = runner or self.runner
+        if runner is None:
             raise HostError(
                 f"the Python that its agent ran on is gone; run `qd deploy --python bundled {self.name}` first"
             )
@@ -77,7 +81,7 @@ class ConnectedHost:
         place |= {"folder": self.facts["folder"], "units": self.units}
         place["ssh_port"] = self.facts["ssh_port"]
         order = {"do": do, **place, **more}
-        step = partial(self.ssh.order, order, payload, python=shlex.quote(self.runner), sudo=self._sudo)
+        step = partial(self.ssh.order, order, payload, python=shlex.quote(runner), sudo=self._sudo)
         logger.debug("%s: installer step %s, sudo=%s", self.name, do, self._sudo)
         if self.request.removes:
             return await step()

@@ -5,8 +5,11 @@ This module is sent to the host with `on_host`, so it uses the standard library 
 
 import itertools
 import json
+import os
 import pwd
+import stat
 import zlib
+from collections.abc import Mapping
 from pathlib import Path
 from typing import TypedDict, cast
 
@@ -24,6 +27,8 @@ CHECKSUMS = "checksums.json"
 """File in each version's folder that holds the checksums of the unpacked files."""
 LIBRARIES = "libraries.json"
 """The file in the site-packages of a version that lists the files of its libraries."""
+STAMP = 946_684_800
+"""The modification time of every uploaded file. The uploaded bytecode is valid only for sources with this time."""
 CERTIFICATES = (
     *("/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt"),
     *("/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem", "/etc/ssl/ca-bundle.pem", "/etc/ssl/cert.pem"),
@@ -177,9 +182,12 @@ def shared_home_error(owner: str, code: object) -> str:
     )
 
 
-def write_checksums(folder: Path) -> None:
-    files = (path for path in folder.rglob("*") if not path.is_dir())
-    sums = {str(path.relative_to(folder)): _checksum(path) for path in files}
+def write_checksums(folder: Path, known: Mapping[str, int]) -> None:
+    """Records the checksums of a version's files. Reads only those whose absolute path isn't in `known`."""
+    sums = {}
+    for parent, _, names in os.walk(folder):
+        for path in (f"{parent}/{name}" for name in names):
+            sums[path.removeprefix(f"{folder}/")] = known[path] if path in known else _checksum(Path(path))
     (folder / CHECKSUMS).write_text(json.dumps(sums), encoding="utf-8")
 
 
@@ -201,8 +209,9 @@ def remove_unverified_bytecode(folder: Path) -> None:
 
 def _checksum(path: Path) -> int | None:
     try:
-        data = bytes(path.readlink()) if path.is_symlink() else path.read_bytes()
-        return zlib.crc32(data, path.lstat().st_mode & 0o100)
+        mode = path.lstat().st_mode
+        data = bytes(path.readlink()) if stat.S_ISLNK(mode) else path.read_bytes()
+        return zlib.crc32(data, mode & 0o100)
     except OSError:
         return None
 

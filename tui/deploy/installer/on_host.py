@@ -10,15 +10,12 @@ are responses: progress or the result. Every order is idempotent.
 import contextlib
 import errno
 import fcntl
-import gzip
 import json
 import os
 import shutil
 import signal
 import sys
-import tarfile
 import time
-import zlib
 from collections.abc import Iterator
 from pathlib import Path
 from typing import IO, Any, TypedDict
@@ -75,7 +72,7 @@ def main() -> None:
         done = getattr(Orders(order), order["do"])(sys.stdin.buffer)
     except InstallError as error:
         respond(failed=str(error))
-    except (EOFError, tarfile.TarError, gzip.BadGzipFile, zlib.error) as error:
+    except EOFError as error:
         respond(failed=f"the upload is incomplete: {error}")
     except OSError as error:
         respond(failed=os_error_text(error, order["code"]))

@@ -3,17 +3,20 @@
 This module is sent to the host with `on_host`, so it uses only the standard library and `ssh_login.SENT`.
 """
 
-import gzip
+import io
+import marshal
 import os
 import shlex
 import shutil
-import tarfile
+import zlib
+from collections.abc import Iterator
 from pathlib import Path
 from typing import IO
 
 from tui.deploy.installer.agent_service import read_json, run_command
 from tui.deploy.installer.host_facts import (
     LIBRARIES,
+    STAMP,
     Libraries,
     damaged_file,
     fallback_ca_file,
@@ -25,6 +28,10 @@ from tui.deploy.installer.installation import Installation
 SHEBANG_MAX = 120
 """Longest interpreter path that every kernel accepts in a `#!` line."""
 OWN_PYTHON = """
+import io
+import marshal
+import zlib
+from collections.abc import Iterator
 import os
 import sys
 
@@ -33,6 +40,7 @@ if sys.executable != PYTHON:
     os.execv(PYTHON, [PYTHON, *sys.argv])
 """
 COMPILE_TIMEOUT_S = 300.0
+READ_BYTES = 2**18
 FULL_BYTES = 2**20
 """A disk counts as full if fewer than this many bytes are free."""
 
@@ -68,7 +76,7 @@ def unpack(install: Installation, payload: IO[bytes], new: Path) -> None:
     site = new / "lib" / "python{}.{}".format(*install.order["python"]["version"]) / "site-packages"
     site.mkdir(parents=True)
     (new / "bin").mkdir()
-    extract(payload, site)
+    checksums = extract(payload, site)
     if install.order.get("shared_libraries"):
         share_libraries(install, site)
     if not (site / LIBRARIES).exists():
@@ -85,27 +93,40 @@ def unpack(install: Installation, payload: IO[bytes], new: Path) -> None:
     if not (site / "tui/__pycache__").exists():  # The operator's machine couldn't compile this version.
         compiler = [str(new / "bin" / "python3"), "-I", "-m", "tui.deploy.compile_code"]
         run_command(compiler, timeout=COMPILE_TIMEOUT_S)
-    write_checksums(new)
+    write_checksums(new, checksums)
 
 
-def extract(payload: IO[bytes], site: Path) -> None:
-    """Unpacks consecutive .tar.gz archives of plain files. `TarFile.extractall` would take three times as long."""
+def extract(payload: IO[bytes], site: Path) -> dict[str, int]:
+    """Unpacks the archives of `archives.write_packages`, and returns the checksum of each file by its path.
+
+    Raises EOFError if they are incomplete or damaged.
+    """
     folders = set()
-    with (
-        gzip.GzipFile(fileobj=payload, mode="rb") as stream,
-        tarfile.open(fileobj=stream, mode="r|", ignore_zeros=True) as archive,
-    ):
-        for entry in archive:
-            content = archive.extractfile(entry) if entry.isfile() else None
-            if content is None or entry.name.startswith("/") or ".." in entry.name.split("/"):
-                raise tarfile.ReadError(f"{entry.name} is not a file of a package")
-            path = site / entry.name
-            folder = entry.name.rpartition("/")[0]
-            if folder not in folders:
-                folders.add(folder)
-                path.parent.mkdir(parents=True, exist_ok=True)
-            path.write_bytes(content.read())
-            os.utime(path, (entry.mtime, entry.mtime))  # The bytecode is valid only for this time.
+    checksums = {}
+    for name, content in _read_files(payload):
+        if name.startswith("/") or ".." in name.split("/"):
+            raise InstallError(f"{name}: not a file of a package")
+        folder = name.rpartition("/")[0]
+        if folder not in folders:
+            folders.add(folder)
+            (site / folder).mkdir(parents=True, exist_ok=True)
+        path = f"{site}/{name}"
+        with open(path, "wb") as file:  # noqa: PTH123 - thousands of times
+            file.write(content)
+        os.utime(path, (STAMP, STAMP))
+        checksums[path] = zlib.crc32(content)
+    return checksums
+
+
+def _read_files(payload: IO[bytes]) -> Iterator[tuple[str, bytes]]:
+    from compression import zstd  # noqa: PLC0415 - only the order `put` is certain to run on the agent's Python
+
+    try:
+        with io.BufferedReader(zstd.open(payload), READ_BYTES) as stream:
+            while stream.peek(1):
+                yield marshal.load(stream)
+    except zstd.ZstdError as error:
+        raise EOFError(error) from error
 
 
 def write_program(file: Path, module: str, code: Path, version: str) -> None:

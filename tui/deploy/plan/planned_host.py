@@ -1,6 +1,5 @@
 """The fourth stage of a host in `qd deploy`: its Python and Quarterdeck archives are built and ready to install."""
 
-import os
 import re
 import secrets
 from collections.abc import Collection, Sequence
@@ -12,6 +11,7 @@ from typing import Any
 import msgspec
 
 from agent.system.install.systemd_unit import read_only_drop_in, unit_text
+from tui.deploy.bundle.archives import unpacked_bytes
 from tui.deploy.bundle.packages import Bundle
 from tui.deploy.bundle.python_archive import HostPython, minor_version
 from tui.deploy.hosts.preflight import code_folder_problem, service_folders_problem
@@ -22,13 +22,6 @@ from tui.deploy.plan.node_settings import NamedHost
 from tui.deploy.ssh.ssh_login import HostError, Payload
 
 PROGRAMS = {"qd": "tui.cli", "quarterdeck": "tui.cli", "qd-agent": "agent.cli"}
-
-
-def _unpacked_bytes(archive: Path) -> int:
-    """Returns the size of a .tar.gz after decompression, which gzip stores in the last four bytes."""
-    with archive.open("rb") as file:
-        file.seek(-4, os.SEEK_END)
-        return int.from_bytes(file.read(), "little")
 
 
 @dataclass(frozen=True)
@@ -218,7 +211,7 @@ class PlannedHost(NamedHost):
             return ""
         if self.python.archive and self.python.archive.path in archives and host.facts.get("lacks_tar"):
             return "tar is missing there, and is needed to unpack Python; install the package tar"
-        needed_bytes = sum(map(_unpacked_bytes, archives))
+        needed_bytes = sum(map(unpacked_bytes, archives))
         problem = code_folder_problem(host.facts, host.place.code, needed_bytes, as_user=host.place.user)
         if not problem and host.is_new and not host.place.user:
             return service_folders_problem(host.facts)
@@ -257,7 +250,9 @@ class PlannedHost(NamedHost):
     async def put(self) -> None:
         """Uploads and unpacks the planned version, without affecting the running version."""
         shared = self.bundle.libraries if self._has_libraries() else ""
-        await self._order("put", self._archives(), programs=PROGRAMS, shared_libraries=shared)
+        await self._order(
+            "put", self._archives(), runner=self.python.path, programs=PROGRAMS, shared_libraries=shared
+        )
 
     async def check_bind(self) -> None:
         """Raises HostError if no address of the host matches `--bind`."""

@@ -2,7 +2,7 @@
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine, Iterable
 from pathlib import Path
 from typing import Any
 
@@ -50,6 +50,21 @@ class Planner:
         self._say = say
         self._default_command = default_command
         self._tasks: dict[tuple[object, ...], asyncio.Task[Any]] = {}
+        self._started: list[asyncio.Task[Any]] = []
+
+    def begin(self, hosts: Iterable[InspectedHost]) -> None:
+        """Starts to fetch and pack what these hosts probably need, while the caller does other work.
+
+        `plan` picks up the results, and reports any errors.
+        """
+        for host in hosts:
+            if self._may_get_python(host):
+                self._start(bundle_for, host.platform(AGENT_PYTHON), self._home, self._wheels)
+                self._track(self._archive(host))
+
+    def _may_get_python(self, host: InspectedHost) -> bool:
+        is_supported = not processor_problem(host.facts) and not libc_problem(host.facts)
+        return is_supported and self._requested != SYSTEM and not host.runs_on_system_python
 
     async def plan(self, named: NamedHost) -> PlannedHost:
         """Returns a host's deployment plan. Raises HostError, before any upload, if the host can't install the plan."""
@@ -59,7 +74,7 @@ class Planner:
         platform = host.platform(python.version)
         logger.debug("%s: uses %s, with packages for %s", host.name, python.path, platform.slug)
         try:
-            bundle = await self._once(bundle_for, platform, self._home, self._wheels, python.name)
+            bundle = await self._once(bundle_for, platform, self._home, self._wheels)
         except LocalError as error:
             # An unsupported platform works with its own Python if wheels exist, so it is refused only now.
             problem = processor_problem(host.facts) or libc_problem(host.facts)
@@ -68,7 +83,13 @@ class Planner:
             logger.debug("%s: no packages for an unsupported platform", host.name)
             raise HostError(problem if self._wheels is None else f"{problem} ({error})") from error
         plan = PlannedHost(
-            host, named.settings, named.tags, named.former, python, bundle, new_name=named.new_name
+            host,
+            named.settings,
+            named.tags,
+            named.former,
+            python,
+            bundle.on_python(python.name),
+            new_name=named.new_name,
         )
         if problem := plan.copy_problem():
             host.task.step = "copy"
@@ -76,12 +97,21 @@ class Planner:
         return plan
 
     async def _once[T](self, make: Callable[..., T], *arguments: object) -> T:
-        """Runs a blocking function in a thread, once per set of arguments. All callers share the result."""
+        return await asyncio.shield(self._start(make, *arguments))
+
+    def _start[T](self, make: Callable[..., T], *arguments: object) -> asyncio.Task[T]:
+        """Runs a blocking function in a thread, once per set of arguments. All callers share the task."""
         key = (make, *arguments)
         if key not in self._tasks:
-            self._tasks[key] = asyncio.create_task(asyncio.to_thread(make, *arguments))
-        result: T = await asyncio.shield(self._tasks[key])
-        return result
+            self._tasks[key] = self._track(asyncio.to_thread(make, *arguments))
+        return self._tasks[key]
+
+    def _track[T](self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+        """Starts a task that may never be awaited, so asyncio mustn't log its error."""
+        task = asyncio.create_task(work)
+        task.add_done_callback(lambda _: task.cancelled() or task.exception())
+        self._started.append(task)
+        return task
 
     async def choose(self, host: InspectedHost) -> HostPython:
         """Returns the Python for a host's agent. Raises HostError if none is available."""

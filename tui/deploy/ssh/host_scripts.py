@@ -215,7 +215,7 @@ mkdir "$new" && output=$({ $unpack | tar -x -f - -C "$new"; } 2>&1) || {
 }
 [ -e "$new/python/$whole" ] || fail 'the upload is incomplete'
 [ -x "$new/python/bin/python3" ] || fail "$code: {NOEXEC}"
-"$new/python/bin/python3" -c 'import ctypes, sqlite3, ssl' || exit 1
+"$new/python/bin/python3" -c 'import compression.zstd, ctypes, sqlite3, ssl' || exit 1
 command -v restorecon >/dev/null && restorecon -R "$code" 2>/dev/null
 checksum "$new/python" >"$new/python/$whole" 2>/dev/null
 sync

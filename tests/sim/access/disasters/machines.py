@@ -206,12 +206,13 @@ class Logins:
         self.facts: dict[str, str] = {}
         self.sudo_used: set[bool] = set()
         self.orders: list[dict[str, Any]] = []
-        file = folder / "quarterdeck.tgz"
+        file = folder / "quarterdeck.zst"
         file.write_bytes(archive())
         python = PythonArchive("3.15.1", "x86_64", "glibc", "cccc", file)
         patch.setenv("QD_DEPLOY_PYTHON", str(file))
         patch.setattr(python_choice, "python_from", lambda path, home: python)
         patch.setattr(python_choice, "bundle_for", lambda *_: Bundle("0.9.0", NEW, file, "libs", file))
+        patch.setattr(Bundle, "on_python", lambda bundle, name: bundle)
         patch.setattr(ssh_login, "login", self._login)
         patch.setattr("tui.keys.signers.agent_keys", fake_fleet.no_keys)
 

@@ -4,7 +4,6 @@ import json
 import os
 import subprocess
 import sys
-import tarfile
 import zipfile
 from dataclasses import replace
 from pathlib import Path
@@ -20,6 +19,7 @@ from tui.deploy import compile_code
 from tui.deploy.bundle import packages
 from tui.deploy.bundle.packages import ARCHIVES_KEPT, Bundle, bundle_for, collect_packages, this_machine
 from tui.deploy.bundle.platform import Platform
+from tui.deploy.installer.version_files import _read_files
 
 ARM = Platform((3, 13), "aarch64", ("glibc", 2, 36))
 ANY = "py3-none-any"
@@ -55,13 +55,12 @@ def install(root: Path, name: str, *files: str, tag: str = ANY, requires: str = 
 
 
 def bundle(root: Path, platform: Platform = ARM, python: str = "") -> Bundle:
-    return bundle_for(platform, Home.open(root / "home"), root, python)
+    return bundle_for(platform, Home.open(root / "home"), root).on_python(python)
 
 
 def files_in(archive: Path) -> dict[str, bytes]:
-    with tarfile.open(archive) as file:
-        assert {entry.mode for entry in file} == {0o644}
-        return {entry.name: file.extractfile(entry).read() for entry in file}
+    with archive.open("rb") as file:
+        return dict(_read_files(file))
 
 
 def fetch_error(root: Path, platform: Platform = ARM) -> str:
@@ -120,7 +119,7 @@ def test_version_changes_with_code_libraries_platform_and_python(tmp_path: Path)
 def test_least_recently_used_archives_are_deleted(tmp_path: Path) -> None:
     install(tmp_path, "one")
     used = bundle(tmp_path).library_archive
-    older = [used.with_name(f"{number}.tar.gz") for number in range(ARCHIVES_KEPT)]
+    older = [used.with_name(f"{number}.zst") for number in range(ARCHIVES_KEPT)]
     for seconds, path in enumerate([used, *older]):
         path.touch()
         os.utime(path, (seconds, seconds))

@@ -44,6 +44,7 @@ def bundle_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Mock:
     monkeypatch.setattr(python_choice, "bundled_python", python)
     monkeypatch.setattr(python_choice, "python_from", python)
     monkeypatch.setattr(python_choice, "bundle_for", bundle)
+    monkeypatch.setattr(Bundle, "on_python", lambda bundle, name: bundle)
     return bundle
 
 
@@ -161,7 +162,7 @@ def test_packages_are_packed_once_for_each_platform(tmp_path: Path, bundle_for: 
             runner.run(planner.plan(planned(inspected("web", {"machine": machine}))))
     x86 = Platform((3, 15), "x86_64", ("glibc", 2, 36))
     assert [call.args for call in bundle_for.call_args_list] == [
-        (platform, home, tmp_path, "3.15.2-a") for platform in (x86, replace(x86, arch="aarch64"))
+        (platform, home, tmp_path) for platform in (x86, replace(x86, arch="aarch64"))
     ]
 
 

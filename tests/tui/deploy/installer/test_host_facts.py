@@ -54,7 +54,7 @@ def test_checksums_cover_links_the_execute_bit_and_the_uploaded_bytecode(tmp_pat
     link = tmp_path / "python"
     link.symlink_to("missing")
     assert damaged_file(tmp_path) == CHECKSUMS
-    write_checksums(tmp_path)
+    write_checksums(tmp_path, {})
     program.chmod(0o700)
     assert damaged_file(tmp_path) == "bin/qd"
     program.chmod(0o400)

@@ -6,9 +6,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from tests.tui.deploy.fake_host import NEW, OLD, FakeHost, OrderFailed, archive, write
+from tests.tui.deploy.fake_host import NEW, OLD, FakeHost, OrderFailed, archive, packed, write
 from tests.tui.deploy.installer.test_on_host import SITE
-from tests.tui.deploy.python_mirror import archive_of
 from tui.deploy.installer import version_files
 
 
@@ -56,7 +55,7 @@ def test_host_compiles_only_a_version_that_comes_without_bytecode(tmp_path: Path
     host = FakeHost(tmp_path).deploy()
     host.put(NEW)
     assert host.commands == []
-    host.put("9-c", archive_of({"own.py": b""}), shared_libraries="libs")
+    host.put("9-c", packed({"own.py": ""}), shared_libraries="libs")
     assert host.commands == [".9-c: tui.deploy.compile_code"]
 
 
@@ -64,7 +63,7 @@ def test_host_compiles_only_a_version_that_comes_without_bytecode(tmp_path: Path
 def test_file_outside_the_packages_is_refused(tmp_path: Path, name: str) -> None:
     host = FakeHost(tmp_path)
     with pytest.raises(OrderFailed, match="not a file of a package"):
-        host.put(OLD, archive_of({name: b""}))
+        host.put(OLD, packed({name: ""}))
     assert host.versions == []
 
 

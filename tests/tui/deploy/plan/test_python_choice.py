@@ -98,4 +98,6 @@ def test_host_without_room_fails_at_the_copy_step(monkeypatch: pytest.MonkeyPatc
     with pytest.raises(HostError, match="full"):
         asyncio.run(python_choice.Planner("system", None, Mock(), print).plan(planned(host)))
     assert host.task.step == "copy"
-    assert bundle_for.call_args.args[-1] == "", "a system Python doesn't enter the version's hash"
+    bundle_for.return_value.on_python.assert_called_once_with(
+        ""
+    )  # a system Python doesn't enter the version's hash

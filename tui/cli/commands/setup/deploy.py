@@ -204,6 +204,9 @@ async def _deploy(scope: Scope, hosts: Sequence[str], settings: dict[str, Any], 
             return print_results(scope, tasks)
         membership = MeshMembership(scope, target_mesh(scope, inspected))
         stack.push_async_callback(membership.close)
+        print_notice("packing the software")
+        planner = Planner(python, scope.options["wheels"], scope.home, print_notice, _without_python_option())
+        planner.begin(inspected)
         await membership.add_running_hosts(inspected)
         admissions = Admissions(membership)
         await admissions.connect(inspected)
@@ -211,9 +214,6 @@ async def _deploy(scope: Scope, hosts: Sequence[str], settings: dict[str, Any], 
 
         eligible = admissions.without_stolen(inspected, view.stolen if view else ())
         configured = await choose_settings(eligible, membership, settings)
-        if configured:
-            print_notice("packing the software")
-        planner = Planner(python, scope.options["wheels"], scope.home, print_notice, _without_python_option())
         plans = await gather_successful(each.host.task.guarded(planner.plan(each)) for each in configured)
         plans = await admissions.plan(await plan_modes(plans, membership), settings["secrets"])
         plans = await forecast_secrets(plans, admissions, is_requested=settings["secrets"] is False)
