@@ -24,6 +24,7 @@ pytestmark = [pytest.mark.soak, pytest.mark.timeout(1200), needs("tmux")]
 
 HOSTS = ("web-1", "web-2", "db-1")
 STATE, TOPIC = "/var/lib/quarterdeck/state", "lab-7f3k"
+RUNS_UPLOADED_BYTECODE = "from agent.node.node import Node; assert Node.run.__annotate__ is None"
 BOOT_ID = "cat /proc/sys/kernel/random/boot_id"
 
 
@@ -61,6 +62,13 @@ def test_first_deploy_brings_agents_on_a_python_of_their_own(user: User, operato
         "web-1",
         "web-2",
     }
+
+
+def test_agents_run_the_uploaded_bytecode(hosts: list[NspawnHost]) -> None:
+    for host in hosts:
+        assert host.output(f"/opt/quarterdeck/current/bin/python3 -c '{RUNS_UPLOADED_BYTECODE}'") == ""
+        own_packages = "/opt/quarterdeck/current/lib/*/site-packages/{agent,discovery,tui}"
+        assert host.output(f"find {own_packages} -name '*.pyc' -newermt 2000-01-02") == ""
 
 
 def test_console_shows_all_hosts(user: User, operator: Operator) -> None:

@@ -12,14 +12,16 @@ from pathlib import Path
 import psutil
 import pytest
 
+from tests.hosts.manual_user import User
 from tests.hosts.nspawn_hosts import HostNetwork
 from tests.hosts.operator_machine import Operator
 from tests.hosts.receivers import Receivers
 from tests.hosts.test_deploy import build_release
+from tests.needs import needs
 from tests.stored.releases import LATEST_RELEASE
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.soak, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.soak, pytest.mark.timeout(1800), needs("tmux")]
 
 ROOT_HOSTS = ("web-1", "web-2", "web-3")
 READ_ONLY_HOST = "nas"
@@ -93,11 +95,13 @@ def phone(network: HostNetwork, operator: Operator) -> Phone:
     receivers = Receivers(operator.machine, network.up(*NAMES)).install()
     with operator.using_release(LATEST_RELEASE):
         operator.make_mesh(*ROOT_HOSTS)
+        operator.output("qd deploy root@web-2 --python system")
         operator.output(f"qd deploy root@{READ_ONLY_HOST} --read-only")
         operator.output(f"qd contacts add phone ntfy://{operator.machine.addr}:8090/alerts")
         operator.apply(SPEC)
         network["web-2"].output("qd heartbeat backup -- echo 3 files saved")
         wait_until_healthy(operator)
+        assert pythons(operator) == ["3.13", "3.11", "3.13", "3.13"]
     return Phone(receivers)
 
 
@@ -125,6 +129,10 @@ def wait_until_healthy(operator: Operator) -> None:
     wait_until(lambda: operator.sees(*NAMES), "all hosts are up", 120, 1)
     wait_until(lambda: states("daemons") == ["running"], lambda: operator.qd("daemons").stdout, 120, 1)
     wait_until(lambda: states("checks") == ["up"] * 3, lambda: operator.qd("checks").stdout, 120, 1)
+
+
+def pythons(operator: Operator) -> list[str]:
+    return [operator.python_of(name)["version"].rpartition(".")[0] for name in NAMES]
 
 
 def upgraded(network: HostNetwork) -> list[str]:
@@ -165,6 +173,7 @@ def test_failed_upgrade_rolls_back_with_its_data(operator: Operator, tmp_path: P
     wait_until_healthy(operator)
     time.sleep(PAUSE_S)
     assert upgraded(operator.network) == ["web-1"]
+    assert pythons(operator) == ["3.15", "3.11", "3.13", "3.13"]
     assert stored() == before
 
 
@@ -196,8 +205,10 @@ def test_failed_service_of_a_host_that_is_not_upgraded_is_reported(operator: Ope
 
 def test_other_hosts_are_upgraded_one_at_a_time(operator: Operator) -> None:
     for name in (READ_ONLY_HOST, "web-3", "web-2"):
-        operator.output(f"qd deploy root@{name}")
+        output = operator.output(f"qd deploy root@{name} 2>&1")
+        assert "to its own Python 3.15" in output
         wait_until_healthy(operator)
+    assert pythons(operator) == ["3.15"] * len(NAMES)
     operator.output("qd apply longer.toml --yes")
     time.sleep(PAUSE_S)
 
@@ -205,3 +216,16 @@ def test_other_hosts_are_upgraded_one_at_a_time(operator: Operator) -> None:
     assert [row["name"] for row in operator.ask("nodes") if row["read_only"]] == [READ_ONLY_HOST]
     assert operator.ask("check", "backup")["last_lines"] == ["3 files saved"]
     assert operator.qd("status").returncode == 0, operator.qd("status").stdout
+
+
+def test_new_host_joins_shows_in_the_console_and_is_reported(operator: Operator, phone: Phone) -> None:
+    (host,) = operator.network.up("web-4")
+    operator.make_mesh("web-4")
+    with User(operator).opens("qd") as console:
+        console.shows(*NAMES, "web-4")
+        console.keys("q")
+        console.shows("LEFT 0")
+
+    host.write("etc/systemd/system/shop.service", SHOP)
+    host.output("systemctl daemon-reload; systemctl start shop")
+    phone.expect("web-4", "shop")
