@@ -14,9 +14,8 @@ from typing import Any
 
 import pytest
 from hypothesis import HealthCheck, settings
-from hypothesis.internal.conjecture import providers
 
-from tests import lazy_imports, needs, virtual_clock
+from tests import lazy_imports, needs, overhead, virtual_clock
 from tests.run_once import RunOnce
 from tests.scheduling import MixedScheduling, sort_longest_first
 
@@ -78,16 +77,9 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    config.pluginmanager.register(overhead)
     if path := config.getoption("once"):
         config.pluginmanager.register(RunOnce(path, is_worker=hasattr(config, "workerinput")))
-
-
-def pytest_sessionstart() -> None:
-    """Keeps the constants of our source out of fixed examples. Hypothesis draws from those of all loaded modules, so any
-    new number anywhere would change the examples of every test. The profile `soak` uses them."""
-    if settings().derandomize:
-        none = providers.Constants()
-        pytest.MonkeyPatch().setattr(providers, "_get_local_constants", lambda: none)
 
 
 @pytest.fixture(autouse=True)

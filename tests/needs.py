@@ -103,6 +103,8 @@ def wrong_clock(offset: str | Path) -> dict[str, str]:
         "FAKETIME_DONT_FAKE_MONOTONIC": "1",
         # Unless this is 0, Python's threads spin while they wait for each other, and take ten times as long.
         "FAKETIME_FORCE_MONOTONIC_FIX": "0",
+        # With shifted file times, Python would compile every module again, and spoil the bytecode of all other tests.
+        "NO_FAKE_STAT": "1",
     }
 
 

@@ -220,6 +220,17 @@ def virtual_clock(wall_s: float | None = None) -> Iterator[VirtualClock]:
             yield _current
     finally:
         _current = outer
+        if outer is None and threading.active_count() > 1:
+            _end_spare_threads()
+
+
+def _end_spare_threads() -> None:
+    """Ends the threads that the product keeps for reuse. Each would slow down every jump of all later tests."""
+    from agent.system.files import disk_threads, path_calls  # after `install`
+
+    disk_threads._pool.cache_clear()  # The threads of an unreferenced pool finish their work and end.
+    while path_calls._spare_workers:
+        path_calls._spare_workers.pop().jobs.put(None)
 
 
 @contextlib.contextmanager

@@ -11,7 +11,7 @@ from tests.fleet.alert_receiver import AlertReceiver
 from tests.fleet.harness import Agent, Fleet
 from tests.fleet.test_upgrade import released_agent, run_released_qd
 from tests.fleet.web_site import WebSite
-from tests.stored.releases import LATEST_RELEASE, code_of
+from tests.stored.releases import released_code
 from tests.waiting import wait_until
 from tui.client.all_nodes import first_frame
 
@@ -72,7 +72,7 @@ class MixedMesh:
 def test_mixed_mesh_notifies_once_and_obeys_the_other_version(
     fleet: Fleet, tmp_path: Path, is_first_old: bool
 ) -> None:
-    mesh = MixedMesh(fleet, code_of(LATEST_RELEASE, tmp_path / "code"))
+    mesh = MixedMesh(fleet, released_code())
     with WebSite() as site, AlertReceiver() as receiver:
         first = mesh.start("first", is_old=is_first_old)
         fleet.converged([first])

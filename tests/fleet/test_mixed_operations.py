@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 import pytest
 
 from tests.fleet.test_upgrade import released_agent, run_released_qd
-from tests.stored.releases import LATEST_RELEASE, code_of
+from tests.stored.releases import released_code
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.fleet
@@ -29,7 +29,7 @@ run = ["sh", "-c", "cat >> {notified}; echo >> {notified}"]
 
 @pytest.fixture
 def code(tmp_path):
-    return code_of(LATEST_RELEASE, tmp_path / "code")
+    return released_code()
 
 
 @pytest.fixture

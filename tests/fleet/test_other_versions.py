@@ -1,13 +1,13 @@
 """Tests membership, lock-outs and key rotation beside agents of the latest release, and beside agents that are too old."""
 
 import json
-import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
 from discovery.versions import OLDEST_PEER_LEVEL
+from tests.fleet import preloaded
 from tests.fleet.harness import Agent
 from tests.fleet.machines import (
     PATIENT,
@@ -23,7 +23,7 @@ from tests.fleet.machines import (
     wait_for_role,
 )
 from tests.fleet.theft import accepted_logins, assert_locked_out, mesh_keys
-from tests.stored.releases import LATEST_RELEASE, argv, code_of, environment
+from tests.stored.releases import argv, environment, released_code
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.fleet
@@ -37,8 +37,8 @@ runpy.run_module("agent.cli", run_name="__main__")
 
 
 @pytest.fixture(scope="module")
-def previous_code(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return code_of(LATEST_RELEASE, tmp_path_factory.mktemp("previous") / "code")
+def previous_code() -> Path:
+    return released_code()
 
 
 def restart_with(host: Machine, program: list[str], env: dict[str, str]) -> None:
@@ -217,9 +217,7 @@ def test_lock_out_in_a_mixed_mesh_expels_the_thief_and_replaces_the_key_after_th
 
     words = ("forget", "web-3", "--stolen", "--yes", "--via", address(current.own))
     env = environment(previous_code, site.desk.home)
-    by_previous_qd = subprocess.run(
-        argv("tui.cli", *words), env=env, capture_output=True, text=True, timeout=180
-    )
+    by_previous_qd = preloaded.run(argv("tui.cli", *words), env, 180)
     assert by_previous_qd.returncode != 0 and "web-1 runs another version" in by_previous_qd.stderr
     assert mesh_keys(current) == mesh_keys(previous) == keys
 

@@ -11,11 +11,12 @@ from pathlib import Path
 import psutil
 import pytest
 
+from tests.fleet import preloaded
 from tests.fleet.alert_receiver import AlertReceiver
 from tests.fleet.harness import NO_ARCHIVE, Agent, Fleet, closed_port, copy_code
 from tests.fleet.test_ssh_console import run_over_ssh
 from tests.needs import find
-from tests.stored.releases import LATEST_RELEASE, argv, code_of, environment
+from tests.stored.releases import argv, environment, released_code
 from tests.stored.test_started_modules import install_daemon
 from tests.waiting import wait_until
 
@@ -23,8 +24,8 @@ pytestmark = pytest.mark.fleet
 
 
 @pytest.fixture(scope="module")
-def released(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return code_of(LATEST_RELEASE, tmp_path_factory.mktemp("code"))
+def released() -> Path:
+    return released_code()
 
 
 def released_agent(fleet: Fleet, name: str, code: Path, join: Agent | None = None) -> Agent:
@@ -38,14 +39,7 @@ def released_agent(fleet: Fleet, name: str, code: Path, join: Agent | None = Non
 
 def run_released_qd(code: Path, fleet: Fleet, *words: str) -> subprocess.CompletedProcess[str]:
     """Runs the `qd` of that code in the fleet's home."""
-    return subprocess.run(
-        argv("tui.cli", *words),
-        env=environment(code, fleet.home),
-        cwd="/",
-        capture_output=True,
-        text=True,
-        timeout=60,
-    )
+    return preloaded.run(argv("tui.cli", *words), environment(code, fleet.home), 60)
 
 
 def replace_code(code: Path, agent: Agent) -> None:

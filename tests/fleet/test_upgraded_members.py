@@ -17,6 +17,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.fleet import preloaded
 from tests.fleet.harness import NO_ARCHIVE, ROOT, Agent
 from tests.fleet.machines import (
     MESH,
@@ -33,7 +34,7 @@ from tests.fleet.machines import (
 from tests.fleet.test_upgrade import replace_code
 from tests.fleet.theft import accepted_logins
 from tests.free_port import free_port
-from tests.stored.releases import LATEST_RELEASE, argv, code_of, environment
+from tests.stored.releases import argv, environment, released_code
 from tests.waiting import wait_until
 from tui.keys.known_hosts import KnownHost, KnownHosts
 
@@ -58,9 +59,7 @@ class OldMachine(Machine):
         self.old_env = environment(code, home) | settings
 
     def old_qd(self, *words: str, stdin: str = "") -> str:
-        done = subprocess.run(
-            argv("tui.cli", *words), input=stdin, env=self.old_env, cwd="/", capture_output=True, text=True
-        )
+        done = preloaded.run(argv("tui.cli", *words), self.old_env, 180, stdin)
         assert done.returncode == 0, (words, done.stdout, done.stderr)
         return done.stdout
 
@@ -87,7 +86,7 @@ class OldSite:
     def __init__(self, folder: Path, stack: ExitStack) -> None:
         self._folder = folder
         self._stack = stack
-        self.release = code_of(LATEST_RELEASE, folder / "release")
+        self.release = released_code()
         self.desk = self.machine("desk")
 
     def machine(self, name: str, code: Path | None = None) -> OldMachine:

@@ -16,6 +16,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
+from tests.fleet import preloaded
 from tests.fleet.harness import Agent, Fleet
 from tests.stored.releases import COMMITS, argv, environment, is_since
 from tests.waiting import wait_until
@@ -38,7 +39,7 @@ def login_name(machine: str) -> str:
 
 
 class DeployedMesh:
-    """The unpacked homes of one layout. A parameter `code` takes the result of `releases.code_of`, or None for today's
+    """The unpacked homes of one layout. A parameter `code` takes the result of `releases.released_code`, or None for today's
     code."""
 
     def __init__(self, folder: Path, layout: str, stack: ExitStack) -> None:
@@ -100,15 +101,13 @@ class DeployedMesh:
         if code is None:
             return self.fleets[machine].qd(*arguments)
         env = self._released_environment(machine, code)
-        command = argv("tui.cli", *arguments)
-        return subprocess.run(command, env=env, cwd="/", capture_output=True, text=True, timeout=60)
+        return preloaded.run(argv("tui.cli", *arguments), env, 60)
 
 
 @contextmanager
 def open_deployed(version: str, folder: Path, layout: str = "from-desk") -> Iterator[DeployedMesh]:
     """Unpacks the mesh of a version into `folder`, without starting an agent. Stops all its agents at the end."""
     with tarfile.open(HERE / version / ARCHIVE) as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # not in Debian 12's Python
         archive.extractall(folder)
     with ExitStack() as stack:
         yield DeployedMesh(folder / "deployed", layout, stack)

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.fleet.preloaded import AS_MODULE, RELEASES
 from tests.fleet.stand_in_apt import NO_SOURCES
 from tests.needs import need
 
@@ -29,7 +30,6 @@ COMMITS = {
 LATEST_RELEASE = list(COMMITS)[-1]
 ROOT = Path(__file__).parents[2]
 CODE = ("agent", "tui", "discovery", "demo_fleet.py")
-COMPILED = ROOT / "build" / "releases"
 
 
 def is_since(version: str, first: str) -> bool:
@@ -51,9 +51,15 @@ def code_of(version: str, folder: Path, *more: str) -> Path:
     return folder
 
 
+def released_code() -> Path:
+    """Returns the folder with the code of the latest release. All tests share it, so none may change it."""
+    need("git")
+    return _compiled_code(LATEST_RELEASE)
+
+
 def _compiled_code(version: str) -> Path:
     """Returns the shared folder with a release's compiled code. Compiling takes longer than most tests."""
-    folder = COMPILED / f"{COMMITS[version]}.{sys.implementation.cache_tag}"
+    folder = RELEASES / f"{COMMITS[version]}.{sys.implementation.cache_tag}"
     is_complete = folder.with_name(f"{folder.name}.complete")
     folder.mkdir(parents=True, exist_ok=True)
     with folder.with_name(f"{folder.name}.lock").open("w") as lock:
@@ -76,7 +82,7 @@ def _extract(version: str, folder: Path, paths: Sequence[str]) -> None:
 
 def argv(module: str, *words: str) -> list[str]:
     """Returns the command line that runs a module of the code on PYTHONPATH."""
-    return [sys.executable, "-P", "-m", module, *words]
+    return [*AS_MODULE, module, *words]
 
 
 def environment(code: Path, home: Path) -> dict[str, str]:

@@ -21,7 +21,7 @@ from tests.stored.deployed import (
     DeployedMesh,
     open_deployed,
 )
-from tests.stored.releases import LATEST_RELEASE, code_of
+from tests.stored.releases import released_code
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.fleet
@@ -46,7 +46,7 @@ DISABLED = "operators.disabled"
 @pytest.fixture(scope="module")
 def previous(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Returns the code of the release from which a mesh can be upgraded one host at a time."""
-    return code_of(LATEST_RELEASE, tmp_path_factory.mktemp("code"))
+    return released_code()
 
 
 def roles(mesh: DeployedMesh, host: str) -> dict[str, str]:

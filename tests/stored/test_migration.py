@@ -14,7 +14,7 @@ from agent.migrations import migrate
 from agent.system.home import Home, read_identity
 from tests.fleet.harness import Fleet
 from tests.stored.deployed import HOSTS, MESH, open_deployed
-from tests.stored.releases import COMMITS, LATEST_RELEASE, ROOT, code_of
+from tests.stored.releases import COMMITS, LATEST_RELEASE, ROOT, released_code
 from tests.stored.test_released_homes import unpack_home
 from tui.keys.known_hosts import KnownHosts
 
@@ -145,7 +145,7 @@ def test_migration_that_cannot_write_changes_nothing_and_is_repeated(tmp_path: P
 
 @pytest.mark.parametrize("version", ["0.1.0", LATEST_RELEASE])
 def test_previous_release_reads_the_migrated_homes_after_a_rollback(tmp_path: Path, version: str) -> None:
-    previous = code_of(LATEST_RELEASE, tmp_path / "code")
+    previous = released_code()
     with open_deployed(version, tmp_path) as mesh:
         was_cordoned = False
         for code in (None, previous, None):

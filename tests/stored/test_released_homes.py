@@ -83,7 +83,6 @@ class OpenedHome(NamedTuple):
 
 def unpack_home(version: str, folder: Path) -> Path:
     with tarfile.open(HERE / version / "home.tar.xz") as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # not in Debian 12's Python
         archive.extractall(folder)
     return folder / "home"
 

@@ -60,7 +60,6 @@ def mesh(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactor
     """Runs the stored agents. Their history expires, so the clock is set to ten minutes after the recording."""
     base = tmp_path_factory.mktemp("stored")
     with tarfile.open(Path(__file__).parent / request.param / ARCHIVE) as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # not in Debian 12's Python
         archive.extractall(base)
     folder = base / "hosts"
     answers = json.loads((folder / "answers.json").read_text())

@@ -64,7 +64,6 @@ def open_released_mesh(scene: Scene) -> None:
     version, layout = scene.choose(COPYING_RELEASES), scene.choose(deployed.LAYOUTS)
     scene.log.append(f"{version} has deployed a mesh, in the layout {layout}; one host is upgraded")
     with tarfile.open(deployed.HERE / version / deployed.ARCHIVE) as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # not in Debian 12's Python
         archive.extractall(world.folder)
     unpacked = world.folder / "deployed"
 

@@ -19,7 +19,7 @@ SIGNER = SimpleNamespace(fingerprint="own")
 
 @pytest.fixture
 def confirm_changes():
-    with patch("tui.console.polls.unconfirmed_poll.confirm_changes") as mock:
+    with patch("tui.console.polls.unconfirmed_poll.confirm_changes", AsyncMock()) as mock:
         yield mock
 
 

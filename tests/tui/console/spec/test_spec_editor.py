@@ -291,7 +291,9 @@ async def test_change_is_refused_while_a_host_runs_another_version(editing):
 async def test_only_an_old_draft_warns_about_reverted_changes(editing, is_old):
     if is_old:
         editing.draft.write_text(NEW)
-    with patch("tui.console.spec.spec_editor.revert_warnings", return_value=[RevertWarning("reverts")]):
+    with patch(
+        "tui.console.spec.spec_editor.revert_warnings", AsyncMock(return_value=[RevertWarning("reverts")])
+    ):
         await editing.edit()
     assert ("reverts" in str(editing.ctx.messages[-1].dialog.intro_lines(80))) == is_old
 

@@ -2,7 +2,6 @@
 
 import signal
 import subprocess
-import sys
 from pathlib import Path
 from unittest.mock import Mock, call
 
@@ -19,9 +18,8 @@ def system(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Mock:
     system.argv = ["wrapper", str(tmp_path), "ssh", "-N"]
     system.Popen.return_value.returncode = 255
     system.Process().children.return_value = []
-    for module in ("ctypes", "os", "shutil", "signal", "subprocess", "sys"):
+    for module in ("ctypes", "os", "psutil", "shutil", "signal", "subprocess", "sys"):
         monkeypatch.setattr(ssh_process, module, system)
-    monkeypatch.setitem(sys.modules, "psutil", system)
     return system
 
 
