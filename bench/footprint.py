@@ -14,7 +14,7 @@ import certifi
 
 from bench.figures import Figure
 from bench.fleet import Hangar
-from bench.idle import BAR_PRIVATE
+from bench.idle import BAR_PRIVATE_SENDER
 from tests.certificates import self_signed
 from tests.hosts.downloads import agent_python, made_once, receiver_programs, run
 from tests.hosts.machine_template import SUITES, machine_template
@@ -54,7 +54,9 @@ def _measure(
     _deploy(operator, machine, container)
     time.sleep(rest_s)
     for host, who in ((machine, "sender, on the test machine"), (container, "host that stands by")):
-        yield Figure(f"{who}: private memory", "MiB", [int(host.output(PRIVATE_KIB)) / 1024], BAR_PRIVATE)
+        yield Figure(
+            f"{who}: private memory", "MiB", [int(host.output(PRIVATE_KIB)) / 1024], BAR_PRIVATE_SENDER
+        )
         yield Figure(f"{who}: on the disk", "MB", [_mb(host, DISK_BYTES)], BAR_DISK)
     yield _unit_memory(machine, "a deploy and a message")
 

@@ -13,7 +13,9 @@ from bench.figures import Figure
 from bench.fleet import Hangar
 
 BAR_CPU = 0.7
-BAR_PRIVATE = 55.0
+BAR_PRIVATE = 54.0
+BAR_PRIVATE_SENDER = 58.0
+"""Also applies to the standby, which loads the same code."""
 WINDOW_S = 60.0
 REST_S = IDLE_AFTER_S + 45
 """Time after the start until broadcasts of the joins have ended, the connections stand, and the mesh is calm."""

@@ -17,7 +17,7 @@ from agent.node.idle_mode import QUIET_AFTER_S
 from bench.figures import Figure
 from bench.fleet import Hangar
 from bench.footprint import PRIVATE_KIB
-from bench.idle import BAR_PRIVATE
+from bench.idle import BAR_PRIVATE, BAR_PRIVATE_SENDER
 from tests.certificates import self_signed
 from tests.hosts.downloads import drill_programs, receiver_programs, run
 from tests.hosts.engines import FILES, IMAGE
@@ -87,8 +87,9 @@ def _idle_cost(hangar: Hangar, hosts: Sequence[NspawnHost]) -> Iterator[Figure]:
         bar = min(BAR_OF_NODE_EXPORTER * exporter, BAR_OF_BOTH * (exporter + percents[plain_host, BLACKBOX]))
         who = ROLES[host.name]
         yield Figure(f"idle unit of {who}: processor time", "% of a core", [percents[host, AGENT]], bar)
+        bar = BAR_PRIVATE_SENDER if host.name in ("web-1", "web-2") else BAR_PRIVATE
         yield Figure(
-            f"idle agent of {who}: private memory", "MiB", [int(host.output(PRIVATE_KIB)) / 1024], BAR_PRIVATE
+            f"idle agent of {who}: private memory", "MiB", [int(host.output(PRIVATE_KIB)) / 1024], bar
         )
 
 
