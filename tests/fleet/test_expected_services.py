@@ -35,7 +35,8 @@ def test_missing_service_is_a_problem_across_a_killed_agent_and_a_stopped_timer_
         wait_until(is_shown, f"`qd status` shows {text}", 60)
 
     def is_stored() -> bool:
-        return any(EXPECTATIONS_KEY in read_facts(path) for path in tmp_path.rglob("journal.db"))
+        stored = [read_facts(path).get(EXPECTATIONS_KEY) for path in tmp_path.rglob("journal.db")]
+        return "mailer.service" in str(stored)
 
     def play(fleet: Fleet, manager: FakeSystemd) -> None:
         fleet.init()
