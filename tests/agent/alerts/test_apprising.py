@@ -293,6 +293,8 @@ def process(monkeypatch):
     monkeypatch.setattr(
         requests.Session, "send", lambda session, request, **options: process.respond(request)
     )
+    # The threads of Apprise's pool end with the test. They would slow down the virtual clock of all later tests.
+    monkeypatch.setattr("apprise.apprise._shared_executor", None)
     monkeypatch.setattr(apprising, "sys", process.sys)
     monkeypatch.setattr(apprising, "signal", process.signal)
     monkeypatch.setattr(apprising, "os", SimpleNamespace(_exit=sys.exit))
