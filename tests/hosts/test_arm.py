@@ -14,7 +14,7 @@ from tests.hosts.operator_machine import Operator
 from tests.hosts.receivers import Receivers
 from tests.waiting import eventually, wait_until
 from tui.deploy.bundle.platform import Platform
-from tui.deploy.bundle.python_builds import AGENT_PYTHON
+from tui.deploy.installer.host_facts import AGENT_PYTHON
 
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(1800)]
 

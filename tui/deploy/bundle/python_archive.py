@@ -17,9 +17,9 @@ from agent.system.install.interpreter import BUNDLED_MARKER
 from discovery.errors import LocalError
 from tui.deploy.bundle import elf
 from tui.deploy.bundle.archives import Entry, write_tar
-from tui.deploy.bundle.python_builds import AGENT_PYTHON, Build, download, uv_setting
+from tui.deploy.bundle.python_builds import Build, download, uv_setting
 from tui.deploy.compile_code import can_compile_for, compile_modules, compiler_id
-from tui.deploy.installer.host_facts import STAMP, PythonRecord
+from tui.deploy.installer.host_facts import AGENT_PYTHON, STAMP, PythonRecord
 
 logger = logging.getLogger(__name__)
 

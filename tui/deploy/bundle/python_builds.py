@@ -26,14 +26,13 @@ from urllib.parse import unquote, urlsplit, urlunsplit
 
 from agent.system.network.root_certificates import roots_of_curl, trust
 from discovery.errors import LocalError
+from tui.deploy.installer.host_facts import AGENT_PYTHON
 
 logger = logging.getLogger(__name__)
 
 LIST = Path(__file__).with_name("pythons.json")
 SOURCE = "https://github.com/astral-sh/python-build-standalone/releases/download"
 """The prefix of a build's URL that UV_PYTHON_INSTALL_MIRROR replaces."""
-AGENT_PYTHON = (3, 15)
-"""The Python that agents get, and the oldest that they run on."""
 LIBCS = {"gnu": "glibc", "musl": "musl"}
 ARCHES = ("x86_64", "aarch64")
 SOCKET_TIMEOUT_S = 20.0

@@ -15,6 +15,8 @@ from typing import TypedDict, cast
 
 from tui.deploy.installer.agent_service import processes, read_json, run_command
 
+AGENT_PYTHON = (3, 15)
+"""The Python that agents get, and the oldest that they run on."""
 SYSTEM_CODE = "/opt/quarterdeck"
 """Code folder of an agent that runs as a system service."""
 USER_CODE = ".local/share/quarterdeck"

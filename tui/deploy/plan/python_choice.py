@@ -16,9 +16,10 @@ from tui.deploy.bundle.python_archive import (
     bundled_python,
     python_from,
 )
-from tui.deploy.bundle.python_builds import AGENT_PYTHON, choose_build, list_builds
+from tui.deploy.bundle.python_builds import choose_build, list_builds
 from tui.deploy.hosts.inspected_host import InspectedHost
 from tui.deploy.hosts.preflight import libc_problem, processor_problem
+from tui.deploy.installer.host_facts import AGENT_PYTHON
 from tui.deploy.plan.node_settings import NamedHost
 from tui.deploy.plan.planned_host import PlannedHost
 from tui.deploy.ssh.ssh_login import HostError

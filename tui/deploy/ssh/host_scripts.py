@@ -12,9 +12,9 @@ from typing import NamedTuple, NotRequired, TypedDict
 from agent.system.install.interpreter import BUNDLED_MARKER
 from agent.system.install.systemd_unit import HOME
 from agent.system.platform import container_paths
-from tui.deploy.bundle.python_builds import AGENT_PYTHON
 from tui.deploy.installer.agent_service import READ_ONLY_DROP_IN
 from tui.deploy.installer.host_facts import (
+    AGENT_PYTHON,
     OWNER,
     RECORD,
     SYSTEM_CODE,

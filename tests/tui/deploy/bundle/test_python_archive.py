@@ -19,7 +19,8 @@ from discovery.errors import LocalError
 from tests.needs import small_disk
 from tests.tui.deploy.python_mirror import PythonMirror, archive_of, build_list, elf, python_files, use_list
 from tui.deploy.bundle.python_archive import HostPython, bundled_python, python_from
-from tui.deploy.bundle.python_builds import AGENT_PYTHON, LIST, choose_build, list_builds, read_builds, shown
+from tui.deploy.bundle.python_builds import LIST, choose_build, list_builds, read_builds, shown
+from tui.deploy.installer.host_facts import AGENT_PYTHON
 from tui.deploy.plan.python_choice import Planner
 from tui.deploy.ssh.host_scripts import read_facts, read_libc, unpack_script
 from tui.deploy.ssh.ssh_login import HostError
