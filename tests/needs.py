@@ -41,6 +41,7 @@ PACKAGES = {
     "nft": "nftables",
     "prometheus-node-exporter": "prometheus-node-exporter",
     "promtool": "prometheus",
+    "pzstd": "zstd",
     "ss": "iproute2",
     "ssh": "openssh-client",
     "ssh-agent": "openssh-client",
@@ -49,6 +50,7 @@ PACKAGES = {
     "systemd-analyze": "systemd",
     "systemd-notify": "systemd",
     "tmux": "tmux",
+    "zstd": "zstd",
 }
 """The Debian package of each program that `make test-all` can use."""
 HOSTS_PACKAGES = {

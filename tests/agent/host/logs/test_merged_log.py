@@ -5,6 +5,7 @@ import gzip
 import lzma
 import os
 import random
+import subprocess
 import time
 from compression import zstd
 from pathlib import Path
@@ -18,6 +19,7 @@ from agent.host.logs.file_set import JOURNAL_RANK, Entry
 from agent.host.logs.merged_log import MergedLog, read_file
 from agent.text.masking import remember_secret
 from discovery.errors import Refused
+from tests.needs import needs
 
 START_S = 1_700_000_000
 COMPRESSORS = {".gz": gzip.compress, ".xz": lzma.compress, ".bz2": bz2.compress, ".zst": zstd.compress}
@@ -192,6 +194,22 @@ def test_damaged_rotated_file_is_named_and_the_rest_is_shown(logs, suffix, end):
     (logs / f"app.log.2{suffix}").write_bytes(COMPRESSORS[suffix](b"old\n" * 100)[:-16] + end)
     lines = texts(write(logs / "app.log", ["new"]))
     assert lines == ["new", f"… {logs}/app.log.2{suffix}: the compressed file is damaged"]
+
+
+@needs("zstd", "pzstd")
+@pytest.mark.parametrize(
+    ("command", "expected"),
+    [
+        ("pzstd", "old"),
+        ("zstd --long", "old"),
+        ("zstd --long=28", "not read, because decompressing it takes more than 128 MiB of memory"),
+    ],
+)
+def test_file_of_a_zstd_program_is_read_unless_its_window_is_too_large(logs, command, expected):
+    compressed = subprocess.run(command.split(), input=b"old\n", capture_output=True, check=True).stdout
+    (logs / "app.log.1.zst").write_bytes(compressed)
+    lines = texts(write(logs / "app.log", ["new"]))
+    assert {line.rpartition(".zst: ")[2] for line in lines} == {"new", expected}
 
 
 def test_search_names_the_unit_or_else_the_file_and_skips_binary_files(logs):
