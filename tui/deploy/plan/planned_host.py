@@ -22,6 +22,8 @@ from tui.deploy.plan.node_settings import NamedHost
 from tui.deploy.ssh.ssh_login import HostError, Payload
 
 PROGRAMS = {"qd": "tui.cli", "quarterdeck": "tui.cli", "qd-agent": "agent.cli"}
+DISK_OVERHEAD = 1.25
+"""Ratio of the disk space that uploaded files take to their size. Most are small, and each fills whole blocks."""
 
 
 @dataclass(frozen=True)
@@ -211,7 +213,7 @@ class PlannedHost(NamedHost):
             return ""
         if self.python.archive and self.python.archive.path in archives and host.facts.get("lacks_tar"):
             return "tar is missing there, and is needed to unpack Python; install the package tar"
-        needed_bytes = sum(map(unpacked_bytes, archives))
+        needed_bytes = round(DISK_OVERHEAD * sum(map(unpacked_bytes, archives)))
         problem = code_folder_problem(host.facts, host.place.code, needed_bytes, as_user=host.place.user)
         if not problem and host.is_new and not host.place.user:
             return service_folders_problem(host.facts)
