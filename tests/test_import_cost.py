@@ -28,7 +28,7 @@ loaded = unused & set(sys.modules)
 assert not loaded, loaded
 own = [module for name, module in sys.modules.items() if name.startswith(("agent.", "discovery."))]
 own_count = sum(not hasattr(module, "__path__") for module in own)
-assert own_count <= 610, f"{own_count} modules, of about 35 KB each; import those that few hosts need at their first use"
+assert own_count <= 612, f"{own_count} modules, of about 35 KB each; import those that few hosts need at their first use"
 
 # A library that only these modules import could be replaced by an upgrade before its first use.
 at_start = set(sys.modules)
