@@ -179,11 +179,13 @@ def test_observer_gets_no_log_and_no_command_line_and_is_told_the_missing_role(
 
 def test_following_a_job_ends_when_the_key_is_revoked(mesh: Fleet, tmp_path: Path) -> None:
     needs.need("ssh-keygen")
-    key, go = tmp_path / "key", tmp_path / "go"
+    key, hold = tmp_path / "key", tmp_path / "hold"
+    hold.touch()
     subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-C", "second", "-f", key], check=True)
     assert mesh.qd("operators", "grant", f"{key}.pub", "--role", "admin", "--via", "admin").returncode == 0
     login = ("--via", mesh.addr(mesh.agents["admin"]), "--operator-key", str(key))
-    words = ("run", *login, "--rolling", "admin", "--", "sh", "-c", f"until test -e {go}; do sleep 0.1; done")
+    script = f"while test -e {hold}; do sleep 0.1; done"
+    words = ("run", *login, "--rolling", "admin", "--", "sh", "-c", script)
     with ThreadPoolExecutor() as pool:
         following = pool.submit(mesh.qd, *words, home=tmp_path / "home")
         try:
@@ -191,7 +193,7 @@ def test_following_a_job_ends_when_the_key_is_revoked(mesh: Fleet, tmp_path: Pat
             assert mesh.qd("operators", "revoke", "second", "--yes", "--via", "admin").returncode == 0
             done = following.result()
         finally:
-            go.touch()
+            hold.unlink()
     assert done.returncode == 4 and "revoked" in done.stderr, done.stderr
 
 
