@@ -20,14 +20,14 @@ from tui.deploy.bundle.python_archive import PythonArchive
 from tui.deploy.bundle.python_builds import LIST
 from tui.deploy.installer.on_host import os_error_text
 from tui.deploy.plan import python_choice
-from tui.deploy.plan.planned_host import PlannedHost
+from tui.deploy.plan.planned_host import DISK_OVERHEAD, PlannedHost
 from tui.deploy.procedure import firewall_advice
 from tui.deploy.ssh.host_scripts import FileSystem
 from tui.deploy.ssh.ssh_login import HostError
 
 Plan = Callable[..., PlannedHost]
 ARCHIVE_BYTES = 1_100_000
-NEEDED = 2 * ARCHIVE_BYTES
+NEEDED = round(DISK_OVERHEAD * 2 * ARCHIVE_BYTES)
 HAS_PYTHON = {"pythons": {"system": ["3.15.2-a"], "user": []}}
 
 
@@ -98,7 +98,7 @@ def test_unfit_host_is_refused_with_cause_and_fix(plan: Plan, facts: dict[str, A
         {"lacks_tar": True} | HAS_PYTHON,
         disk("system", "errors=remount-ro"),
         disk("system", free=None),
-        disk("system", free=ARCHIVE_BYTES) | HAS_PYTHON,
+        disk("system", free=NEEDED // 2) | HAS_PYTHON,
         disk("user", available=NEEDED),
         disk("state", "noexec"),
         disk("system", "ro") | {"root": False},
